@@ -265,8 +265,14 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
         block = _block(values.get("classifier"), ("image_size",)) | {"name": "task"}
         values = {**values, "classifier": block, "model": None}
     if "dataset" in parts:
-        values = {**values, "data": _block(values.get("data"), ("split", "batch_size"))}
+        values = {**values, "data": _block(values.get("data"), _kept_data(values.get("data") or {}))}
     return values
+
+
+def _kept_data(data: Mapping[str, Any]) -> tuple[str, ...]:
+    """The data settings that also hold for the user's dataset; a root and patients may be those of another one."""
+    of_own = ("root", "group_by") if data.get("name", "own") == "own" else ()
+    return "split", "batch_size", "validation", *of_own
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:

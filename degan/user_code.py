@@ -8,7 +8,7 @@
     def metrics(model, batch):     numbers by name, in either form
     def optimiser(parameters):     a `torch.optim` optimiser
     def collate_fn(items):         a batch, as for a `DataLoader`
-    def dataset(part):             a map-style dataset of samples, or of samples with labels; part: "train" or "test"
+    def dataset(part):             a map-style dataset of samples, or of samples with labels; part: train, valid, test
     def dataset():                 the same, of which degan holds a tenth out for testing
     def dataset(root):             the same; root is `data.root`, or the `--root` of a site; also dataset(root, part)
     def at_sync(point):            called with a `SyncPoint` of each worker
@@ -41,7 +41,7 @@ import sys
 import textwrap
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from pathlib import Path
 from types import MappingProxyType, ModuleType
 from typing import Any, NamedTuple
@@ -154,7 +154,7 @@ def use(given: str | None) -> None:
     # It may take minutes, for which the others wait.
     log.info("starting: running %s", path.name)
     folder, words = os.getcwd(), sys.argv
-    with _explained(f"--code {file} fails"), importing_from(path.resolve().parent), _same_numbers():
+    with _explained(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
@@ -422,7 +422,7 @@ def callback() -> Callable[[Any], Any] | None:
 
 
 @contextlib.contextmanager
-def _same_numbers() -> Iterator[None]:
+def same_numbers() -> Iterator[None]:
     """A context in which all global generators begin at one seed; their states are restored afterwards."""
     import torch
 
@@ -451,8 +451,15 @@ class Maker:
                 self.root = next(filter(None, map(inspect.signature(given).parameters.get, ROOTS)), None)
             self._check_needs()
 
-    def __call__(self, root: str | None = None) -> list[Any]:
-        """The data. Raises UsageError: the function fails, or needs a root that is not given."""
+    def __call__(self, root: str | None = None, optional: Collection[str] = ()) -> list[Any]:
+        """The data; an empty list stands for a part that the function does not have.
+
+        Args:
+            optional: the parts whose files may be missing.
+
+        Raises:
+            UsageError: the function fails, or needs a root that is not given.
+        """
         if self._is_the_data:
             return [self._given]
         if root is None and self.root is not None and self.root.default is self.root.empty:
@@ -462,13 +469,28 @@ class Maker:
             # Version 0.1.0 gave the part to the only parameter, whatever its name.
             warn(f"your dataset gets the folders train and test as its {self.root.name}; for another, {fix}")
 
-        def made_by(function: Callable[..., Any], *arguments: str) -> Any:
-            with _same_numbers():
-                return call("dataset", function, *arguments)
-
         function = self._with(root)
-        of_part = _of_part(function)
-        return [made_by(function)] if of_part is None else [made_by(of_part, "train"), made_by(of_part, "test")]
+        if _of_part(function) is None:
+            with same_numbers():
+                return [call("dataset", function)]
+        parts = []
+        for name in ("train", "test"):
+            try:
+                found = self.part(name, root)
+            except UsageError as error:
+                if name not in optional or not isinstance(error.__context__, FileNotFoundError):
+                    raise
+                warn(f"your dataset has no part {name}: {error.__context__}")
+                found = []
+            parts.append([] if found is None and name == "test" else found)
+        return parts
+
+    def part(self, name: str, root: str | None = None) -> Any:
+        """What a `dataset` that takes the part gives for this one. Raises UsageError: the function fails."""
+        of_part = _of_part(self._with(root))
+        assert of_part is not None, "the dataset was given once for each part"
+        with same_numbers():
+            return call("dataset", of_part, name)
 
     def _check_needs(self) -> None:
         """Beside a required root, only a parameter named like the part may lack a default. Raises UsageError."""
@@ -519,7 +541,7 @@ def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     if place is None:
         return None
     if place.name in BOOLEAN_PARTS:
-        return lambda part: function(**{place.name: part == "train"})
+        return lambda part: function(**{place.name: part == "train"}) if part in ("train", "test") else None
     if place is single[0] and place.kind is not place.KEYWORD_ONLY:
         return function
     return lambda part: function(**{place.name: part})

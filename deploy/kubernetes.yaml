@@ -29,6 +29,7 @@ stringData:
       label_file: null
       label_column: null
       label_map: {}
+      validation: 0.0
     model: {name: dcgan, latent: 64, width: 32, image_size: 32}
     conditional: false
     class_statistics: false
@@ -71,11 +72,13 @@ stringData:
       log: []
       evaluate_every: 500
       evaluate_samples: null
+      evaluate_batch_size: null
       metrics: []
       snapshot_every: 500
       checkpoint_every: null
       keep_checkpoints: 3
       keep_best: true
+      patience: null
       record: false
       baseline: false
       share_verdict: false

@@ -72,7 +72,14 @@ EXPLANATIONS: dict[str, str] = {
         "The dataset. `folder` reads class folders of images, `gaussian-ring` and `gaussian-grid` are points "
         "in the plane, `movielens` has ratings of films, `own` is a dataset from [custom code](own-code.md)."
     ),
-    "data.root": "Folder that holds the data on this host; see [Data](data.md) for the layouts.",
+    "data.root": (
+        "Folder that holds the data on this host; see [Data](data.md) for the layouts. With the split `own`, a list "
+        "gives [each worker its own folder](evaluation.md#natural-sites-on-one-machine)."
+    ),
+    "data.validation": (
+        "Share of the training data that is held out by patient for [choosing the best "
+        "round](evaluation.md#the-validation-part). Not used where the data has its own validation part."
+    ),
     "data.download": "Download the dataset once, before the workers start, if it is missing.",
     "data.batch_size": "Batch size per worker. A smaller shard repeats its samples to fill one.",
     "data.classes": "The classes of all sites, in label order. A site holds any subset. Empty: inferred.",
@@ -82,7 +89,7 @@ EXPLANATIONS: dict[str, str] = {
     "data.group_by": (
         "What identifies the patient, so that no patient is in both the training and the test set: a column "
         "of the label list, `PatientID`, `StudyInstanceUID`, `SeriesInstanceUID`, `folder` or `none`. "
-        "Without a value: a patient column or header."
+        "Without a value: a patient column or header. For a custom dataset: an attribute, or a key of its items."
     ),
     "data.label_file": "The label list, relative to `root`, if it is not called `labels.csv` or the like.",
     "data.label_column": "The column with the labels; `folder` for class folders, `none` for no labels.",
@@ -489,9 +496,17 @@ EXPLANATIONS: dict[str, str] = {
         "Samples per evaluation. Without a value: 5,000 of a generator, 500 with `fd_dinov2`, and the whole "
         "test set for a classifier."
     ),
+    "run.evaluate_batch_size": (
+        "Batch size of a classifier's or a custom model's evaluation. Without a value: `data.batch_size`. It changes "
+        "no metric, and each site decides for itself."
+    ),
+    "run.patience": (
+        "End the run after this many evaluations without a better [validation "
+        "figure](evaluation.md#the-best-round). Without a value: never."
+    ),
     "run.baseline": (
         "After the last step each worker computes [its verdict](verdict.md): its metric alone and together, "
-        "on its own held-out data. Each site decides for itself."
+        "on its own held-out data. Each site decides for itself. On by default where `data.root` is a list."
     ),
     "run.share_verdict": (
         "In a [study](study.md#the-leader), each site computes its verdict and sends it for the leader's table. A site "
@@ -506,7 +521,7 @@ EXPLANATIONS: dict[str, str] = {
     "run.snapshot_every": "Steps between sample grids.",
     "run.checkpoint_every": "Steps between two checkpoints. Without a value: `snapshot_every`.",
     "run.keep_checkpoints": "How many recent checkpoints to keep.",
-    "run.keep_best": "Also keep the checkpoint with the best metric.",
+    "run.keep_best": "Also keep the checkpoint of [the best round](evaluation.md#the-best-round).",
 }
 
 # Old path -> path of today; None where the setting is gone.

@@ -40,6 +40,7 @@ TEXTS = {
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda or cuda:1; auto uses a GPU if there is one",
     "root": "the folder with the data on this host",
+    "validation": "the share of the patients on which the best checkpoint is chosen",
     "download": "download the dataset once if it is missing",
     "split": "how the data is split between the workers",
     "batch_size": "batch size per worker",
@@ -261,7 +262,7 @@ def experiment_text(
     # scikit-learn's digits are few and small.
     given_model = {"width": 12} if data == "digits" else {}
     given_run = {"steps": 2000, "evaluate_samples": 1000}
-    given_data |= (recipe or {}).get("data", {})
+    given_data |= {"validation": 0.1} | (recipe or {}).get("data", {})
     if recipe and "model" in recipe:
         given_model, given_run = recipe["model"], recipe["run"]
         model = recipe["model"]["name"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import math
 from abc import ABC, abstractmethod
@@ -38,7 +39,7 @@ class Batch(NamedTuple):
 
 
 class Source(ABC):
-    """One part (training or test) of a data set.
+    """One part (training, validation or test) of a dataset.
 
     Attributes:
         labels: int64 `(n,)`, each in `range(len(classes))`.
@@ -92,6 +93,10 @@ class Source(ABC):
         """The same samples as squares with this side; the source itself where its samples keep their shape."""
         return self
 
+    def subset(self, indices: np.ndarray) -> Source:
+        """The samples at `indices`, in that order, as a part of its own."""
+        return Subset(self, indices)
+
     def digest(self) -> str:
         """SHA-256 of the samples, labels, class names and shape: equal exactly for equal data."""
         return sha256_of([repr((self.classes, self.sample_shape, len(self))).encode(), self.labels, *self.content()])
@@ -107,6 +112,26 @@ class Source(ABC):
                 f"data.root: the images have changed since the start (digest {digest} then, {self.data_digest} now), "
                 "and a test image may have been trained on; start a new run, and leave the folder alone meanwhile"
             )
+
+
+class Subset(Source):
+    """Some samples of another source, which reads them."""
+
+    def __init__(self, whole: Source, indices: np.ndarray) -> None:
+        people = None if whole.people is None else whole.people[indices]
+        super().__init__(whole.labels[indices], whole.classes, whole.sample_shape, people)
+        self.groups = None if whole.groups is None else whole.groups[indices]
+        self.data_digest = whole.data_digest
+        self._whole, self._indices = whole, indices
+
+    def take(self, indices: Indices) -> torch.Tensor:
+        return self._whole.take(self._indices[np.asarray(indices, dtype=np.int64)])
+
+    def content(self) -> Content:
+        return [*self._whole.content(), self._indices]
+
+    def resized(self, image_size: int) -> Source:
+        return Subset(self._whole.resized(image_size), self._indices)
 
 
 class ImageSource(Source):
@@ -126,6 +151,14 @@ class ImageSource(Source):
 
     def resized(self, image_size: int) -> Source:
         return ImageSource(resize(self._pixels, image_size), self.labels, self.classes, self.people)
+
+    def subset(self, indices: np.ndarray) -> Source:
+        # A copy, so that a small part is not resized with all other images.
+        part = copy.copy(self)
+        part._pixels, part.labels = self._pixels[indices], self.labels[indices]
+        part.people = None if self.people is None else self.people[indices]
+        part.groups = None if self.groups is None else self.groups[indices]
+        return part
 
 
 class PointSource(Source):

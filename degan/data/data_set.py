@@ -1,4 +1,4 @@
-"""A data set: its two sources, and what a person should know of them. Its record follows from these."""
+"""A dataset: its parts, and what the user should know of them. Its record follows from these."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ Part = Literal["train", "test"]
 PARTS: tuple[Part, Part] = ("train", "test")
 
 DIGEST_DIGITS = 16
+NO_TEST = "there are no test samples, so this worker trains without test metrics and without a verdict"
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,7 @@ class DataSet:
         history: what a run remembers of the samples; None for data that does not grow.
         changes: how the data differs from that of the run's last start; "" where it does not.
         ct_window: the commonest window of the CT images, (lowest, highest); None without CT in DICOM.
+        valid: the validation part; None without one. It is not in `content`, since it changes no weight.
     """
 
     read: Callable[[Part], Source]
@@ -51,6 +53,7 @@ class DataSet:
     history: History | None = None
     changes: str = ""
     ct_window: tuple[float, float] | None = None
+    valid: Source | None = None
 
     def record(self, name: str) -> Found:
         """Read both parts, and count what is in them. Raises DataError: a part cannot be read."""
@@ -63,22 +66,23 @@ class DataSet:
             classes=train.classes,
             train=_counts(train),
             test=_counts(test),
+            valid=() if self.valid is None else _counts(self.valid),
             parts=self.parts,
             channels=shape[0] if train.is_image else None,
             sizes=self.sizes or (((shape[2], shape[1]),) if train.is_image else ()),
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),
-            warnings=tuple(self.warnings),
+            warnings=(*self.warnings, *([] if len(test) else [NO_TEST])),
             digest=sha256_of(content)[:DIGEST_DIGITS],
         )
 
 
 def root_of(data: Data, wanted: str) -> Path:
     """`data.root` with ~ expanded. Raises DataError: it is not set; the message says that it should name `wanted`."""
-    if data.root is None:
+    if data.folder is None:
         raise DataError(f"data.root is not set; {data.name} needs {wanted}")
-    return expand(data.root, "data.root")
+    return expand(data.folder, "data.root")
 
 
 def _counts(source: Source) -> tuple[int, ...]:

@@ -31,7 +31,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         root: the folder of the data; "" for a data set without one.
         classes: names, in label order.
         train, test: number of samples of each class in each part.
-        parts: where the two parts come from.
+        valid: the same of the validation part; empty without one.
+        parts: where the parts come from.
         channels: of the samples; None for points.
         sizes: (width, height) of the smallest and of the largest picture, by area, or the one size; empty for points.
         values: how values become -1 to 1.
@@ -46,6 +47,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     classes: tuple[str, ...] = ()
     train: tuple[int, ...] = ()
     test: tuple[int, ...] = ()
+    valid: tuple[int, ...] = ()
     parts: str = ""
     channels: int | None = None
     sizes: tuple[tuple[int, int], ...] = ()
@@ -58,13 +60,15 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     def summary(self) -> str:
         """The data in one clause."""
         where = f" in {self.root}" if self.root else ""
-        counts = f"{sum(self.train):,} training and {sum(self.test):,} test samples"
+        valid = f", {sum(self.valid):,} validation" if self.valid else ""
+        counts = f"{sum(self.train):,} training{valid} and {sum(self.test):,} test samples"
         classes = "" if self.classes == (UNLABELLED,) else f" in {_many(len(self.classes), 'class', 'classes')}"
         return f"{self.data}{where}: {counts}{classes}"
 
     def as_json(self) -> str:
         """The record as a JSON object."""
-        return msgspec.json.format(msgspec.json.encode(self), indent=1).decode()
+        fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name != "valid"}
+        return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 
     def details(self) -> list[str]:
         """Sentences about parts, classes, sizes, values, and what is left out; without the warnings."""

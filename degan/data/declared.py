@@ -85,6 +85,16 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False) 
     return ClassMap(classes, {label: number_of[name] for label, name in names.items()}, reasons, warnings)
 
 
+def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
+    """The number of a label's class among classes that are fixed already; None where it is none of them."""
+    given = {shown(str(key)): name for key, name in data.label_map.items()}
+    key = _spelled(label, list(given))
+    if key is not None and given[key] is None:
+        return None
+    name = _spelled(label if key is None else str(given[key]), classes)
+    return None if name is None else classes.index(name)
+
+
 def _spelled(label: str, names: Sequence[str]) -> str | None:
     """The name that is this label, or the only one that differs from it in case and separators alone."""
     if label in names:

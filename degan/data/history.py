@@ -43,6 +43,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         classes, channels, scales: as the networks have learnt them.
         is_first_release: whether the run reads its folder by the rules of the first release.
         removed: samples that the run has had before; if they return, they keep their part.
+        validation: the contents of the training entries that `data.validation` holds out.
     """
 
     digests: tuple[str, ...]
@@ -52,6 +53,12 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[Entry]
     is_first_release: bool = False
     removed: list[Entry] = []
+    validation: list[str] = []
+
+    @property
+    def trained(self) -> set[str]:
+        """The contents of all samples that the run has trained on."""
+        return {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test} - set(self.validation)
 
 
 class Matches(NamedTuple):
@@ -163,8 +170,8 @@ def _home(folder: str, data: Data) -> Path | None:
     if re.fullmatch("w[0-9]+", path.name) and not is_own and not _has_trained(path):
         path = path.parent
     homes = list(filter(_has_trained, [path, *sorted(path.glob("w[0-9]*"))]))
-    if is_own and data.root and len(homes) > 1:
-        root = str(expand(data.root, "data.root"))
+    if is_own and data.folder and len(homes) > 1:
+        root = str(expand(data.folder, "data.root"))
         homes.sort(key=lambda home: (summary := _summary(home)) is None or summary.root != root)
     return homes[0] if homes else None
 

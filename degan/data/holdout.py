@@ -11,11 +11,9 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-_HELD_OUT = 0.1
-
 
 def hold_out(
-    labels: Sequence[int], groups: Sequence[bytes], fixed: Sequence[bool | None], least: int = 0
+    labels: Sequence[int], groups: Sequence[bytes], fixed: Sequence[bool | None], least: int = 0, share: float = 0.1
 ) -> list[bool]:
     """Whether each sample is a test sample. Every class keeps a training sample.
 
@@ -23,6 +21,7 @@ def hold_out(
         labels, groups: of each sample.
         fixed: whether each sample was a test sample before; None for a new one.
         least: so many samples are held out in all, if the groups allow it.
+        share: of each class that is held out.
     """
     members: dict[bytes, list[int]] = defaultdict(list)
     for number, name in enumerate(groups):
@@ -51,8 +50,8 @@ def hold_out(
             for number in group:
                 is_test[number] = True
 
-    # A group is taken if that brings no class further from its tenth.
-    wanted = {label: max(round(_HELD_OUT * total), 1) for label, total in totals.items()}
+    # A group is taken if that brings no class further from its share.
+    wanted = {label: max(round(share * total), 1) for label, total in totals.items()}
     for group in free:
         if all(count <= 2 * (wanted[label] - tested[label]) for label, count in counts_of(group).items()):
             take(group)

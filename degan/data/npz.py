@@ -1,4 +1,4 @@
-"""An .npz file as MedMNIST has it: `train_images`, `train_labels`, and the same for `test` or `val`.
+"""An .npz file as MedMNIST has it: `train_images`, `train_labels`, and the same for `val` and `test`.
 
 Images are (n, H, W), (n, H, W, 3), or volumes (n, D, H, W), whose slices are the samples. Keras's names (`x_train`,
 `y_train`) are read too. A file with `images` and `labels` alone has a tenth of each class held out.
@@ -7,6 +7,7 @@ Images are (n, H, W), (n, H, W, 3), or volumes (n, D, H, W), whose slices are th
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import zipfile
@@ -42,12 +43,16 @@ _MOST_CLASSES = 100_000
 
 
 class _Arrays(NamedTuple):
-    """Images or volumes, (n, slices, H, W, C), their labels as text, and whether each is for testing; other keys."""
+    """Images or volumes, (n, slices, H, W, C), their labels as text, and whether each is for testing; other keys.
+
+    `valid` has the images and labels of a validation part beside the test part.
+    """
 
     images: np.ndarray
     labels: list[str]
     is_test: list[bool]
     unused: list[str]
+    valid: tuple[np.ndarray, list[str]] | None
 
 
 def find(root: Path) -> Path | None:
@@ -85,7 +90,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     ):
         if value not in (None, NONE):
             raise DataError(f"data.{key}: {shown(file)} has no label list and names no patients; set it to null")
-    images, labels, is_test, unused = _arrays(file, where, left_out, has_labels=data.label_column != NONE)
+    images, labels, is_test, unused, valid = _arrays(file, where, left_out, data)
     if not any(labels):
         labels = ["all"] * len(labels)
 
@@ -112,11 +117,13 @@ def dataset(data: Data, file: Path) -> DataSet:
     ancestor = None if before else history.of_ancestor(data)
     matches = history.match(before or ancestor, contents, contents)
     is_test, origin = [is_test[number] for number in kept], "those of the file"
-    if not any(is_test):
+    if data.is_external:
+        is_test = [False] * len(is_test)
+    elif not any(is_test):
         fixed = [None if entry is None else entry.is_test for entry in matches.entries]
         is_test = hold_out(numbers, [content.encode() for content in contents], fixed, least=2)
         origin = "a tenth of each class is held out for testing"
-    if all(is_test) or not any(is_test):
+    if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; add some")
 
     kind, ranges = FLOATS if images.dtype.kind == "f" else INTEGERS, Ranges()
@@ -135,13 +142,23 @@ def dataset(data: Data, file: Path) -> DataSet:
     now = History(digests=digests, classes=classes.classes, channels=channels, scales=scales, entries=entries)
     now, changes = history.continued(before, now, matches)
 
-    def read(part: str) -> Source:
-        chosen = np.flatnonzero(np.array(is_test) == (part == "test"))
-        slices = images[chosen].reshape(-1, *images.shape[2:])
-        of_slices = np.repeat(np.array(numbers)[chosen], images.shape[1])
+    def source_of(volumes: np.ndarray, of_volumes: list[int], chosen: np.ndarray) -> Source:
+        slices = volumes[chosen].reshape(-1, *volumes.shape[2:])
+        of_slices = np.repeat(np.array(of_volumes)[chosen], volumes.shape[1])
         source = ArchiveSource(_converted(slices, channels), of_slices, classes.classes)
-        source.data_digest, source.groups = digests[0], np.repeat(chosen, images.shape[1])
+        source.data_digest, source.groups = digests[0], np.repeat(chosen, volumes.shape[1])
         return source
+
+    def read(part: str) -> Source:
+        return source_of(images, numbers, np.flatnonzero(np.array(is_test) == (part == "test")))
+
+    valid_source = None
+    if valid is not None:
+        volumes = valid[0] if valid[0].dtype == np.uint8 else np.stack([scales[kind].apply(one) for one in valid[0]])
+        of_volumes = [classes.numbers.get(label or "all", -1) for label in valid[1]]
+        left_out.add("validation image of a class that is not trained on", *[file.name] * of_volumes.count(-1))
+        chosen = np.flatnonzero(np.array(of_volumes) >= 0)
+        valid_source = source_of(volumes, of_volumes, chosen) if len(chosen) else None
 
     warnings = [*classes.warnings, *history.of_other_classes(ancestor, classes.classes)]
     if unused:
@@ -157,6 +174,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         content=lambda: content,
         history=now,
         changes=changes,
+        valid=valid_source,
     )
 
 
@@ -175,16 +193,19 @@ class ArchiveSource(ImageSource):
 
 def _converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
     """uint8 (n, H, W, C) as (n, channels, H, W), or as squares of a size."""
+    if not len(images):
+        return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)
     if size is None and images.shape[-1] == channels:
         return images.transpose(0, 3, 1, 2)
     planes = images[..., 0] if images.shape[-1] == 1 else images
     return np.stack([pixels_of(Image.fromarray(np.ascontiguousarray(one)), channels, {}, size) for one in planes])
 
 
-def _arrays(file: Path, where: str, left_out: LeftOut, has_labels: bool) -> _Arrays:
+def _arrays(file: Path, where: str, left_out: LeftOut, data: Data) -> _Arrays:
     """The training part of a file, followed by its test part. Raises DataError."""
     parts: dict[str | None, dict[str, np.ndarray]] = {}
     names, unused = [], []
+    has_labels = data.label_column != NONE
     try:
         with open(file, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
             keys = list(archive)
@@ -199,18 +220,28 @@ def _arrays(file: Path, where: str, left_out: LeftOut, has_labels: bool) -> _Arr
                     unused.append(key)
     except (OSError, ValueError, EOFError, TypeError, zipfile.BadZipFile, zlib.error) as error:
         raise DataError(f"{where} cannot be read ({reason_of(error)}); replace it, or {BY_CODE}") from None
-    if "train" not in parts or not all("images" in part for part in parts.values()):
+    if not ("train" in parts or parts and data.is_external) or not all("images" in part for part in parts.values()):
         raise DataError(f"{where} has the arrays {few(keys)}; expected train_images and train_labels, or {BY_CODE}")
 
-    if "test" in parts and "valid" in parts:
-        left_out.add("image of the validation part", *[file.name] * len(parts.pop("valid")["images"]))
+    apart = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
     images = [_images(part["images"], where) for part in parts.values()]
     if len({(one.shape[1:], one.dtype) for one in images}) > 1 or len({len(part) for part in parts.values()}) > 1:
         raise DataError(f"{where}: its parts differ in shape, in type or in having labels; correct it, or {BY_CODE}")
     labels = [label for part in parts.values() for label in _labels(part.get("labels"), len(part["images"]), where)]
     is_test = [name != "train" for name, part in parts.items() for _ in part["images"]]
     named = {str(number): name for number, name in enumerate(names)}
-    return _Arrays(np.concatenate(images), [named.get(label, label) for label in labels], is_test, unused)
+
+    valid = None
+    if apart is not None:
+        # No weight depends on this part, so one that does not fit stops no run.
+        with contextlib.suppress(DataError):
+            volumes, texts = _images(apart["images"], where), _labels(apart.get("labels"), len(apart["images"]), where)
+            if (volumes.shape[1:], volumes.dtype) == (images[0].shape[1:], images[0].dtype):
+                valid = volumes, [named.get(label, label) for label in texts]
+        left_out.add(
+            "validation image that is unlike the others", *[file.name] * (0 if valid else len(apart["images"]))
+        )
+    return _Arrays(np.concatenate(images), [named.get(label, label) for label in labels], is_test, unused, valid)
 
 
 def _texts(array: np.ndarray) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from degan.data import validation
 from degan.data.base import Source
 from degan.data.custom.source import own_data
 from degan.data.data_set import PARTS, DataSet, Part
@@ -47,8 +48,8 @@ def prepare(data: Data) -> Found:
 
 
 def dataset(data: Data) -> DataSet:
-    """One reading of a data set, which gives its record and both parts. Raises as `prepare`."""
-    return DATA_SETS[data.name](data)
+    """One reading of a data set, which gives its record and all parts. Raises as `prepare`."""
+    return validation.with_part(DATA_SETS[data.name](data), data)
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:

@@ -8,6 +8,16 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.storage.runs.verdict import scarce
 
+ONE_SHARD = (
+    "with data.split own and one data.root, all workers on this machine have the same data, so the run shows no gain "
+    "of a study; list one folder for each worker in data.root, or choose another split"
+)
+
+
+def has_one_shard(settings: Experiment) -> bool:
+    """Whether several workers that are all on this machine would train on the same samples, as if they were sites."""
+    return settings.workers > 1 and not settings.deals_samples and not settings.data.site_roots
+
 
 def check(settings: Experiment, found: Found) -> list[str]:
     """Warnings about classes that are too small to be measured, one line each.
@@ -15,6 +25,8 @@ def check(settings: Experiment, found: Found) -> list[str]:
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
     """
+    if not sum(found.test) and not settings.deals_samples:
+        return []  # Such a site trains without metrics, as its data's record says.
     lines = _check_utility(settings, found)
     if settings.classifier is None and settings.run.evaluate_every and min(sum(found.train), sum(found.test)) < 2:
         raise DataError(

@@ -32,7 +32,7 @@ PRIVATE = (
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
     *("data.group_by", "data.label_file", "data.label_column", "data.label_map"),
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder"),
-    *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict"),
+    *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
 )
 
 # `agreed` leaves these settings out at these values: a stored run has digests of the settings that its version knew.
@@ -45,6 +45,8 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "data.channels": None,
     "data.size": None,
     "data.window": None,
+    "data.validation": 0.0,
+    "run.patience": None,
     "class_statistics": False,
     "model.pixel_head": 0,
     "model.class_gain": 1.0,
@@ -159,6 +161,9 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
     data = _spelled(renamed_blocks(data, is_start), own)
     data |= {"peers": seats.listed(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(converted(data, algorithms.experiment(_mode_of(data), own))))
+    if experiment.data.site_roots and "baseline" not in data.get("run", {}):
+        # Sites on one machine are a rehearsal, whose result is the verdict.
+        experiment = msgspec.structs.replace(experiment, run=msgspec.structs.replace(experiment.run, baseline=True))
     if isinstance(experiment.peers, list):
         peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
@@ -204,7 +209,8 @@ def between_workers(experiment: Experiment) -> dict[str, Any]:
 def _plain(experiment: Experiment) -> dict[str, Any]:
     """The settings as plain values, without what `Experiment.of_run` adds."""
     plain: dict[str, Any] = msgspec.to_builtins(experiment)
-    return plain | {"data": {key: plain["data"][key] for key in Data.__struct_fields__}}
+    data = {key: plain["data"][key] for key in Data.__struct_fields__}
+    return plain | {"data": data | {"root": experiment.data.site_roots or experiment.data.root}}
 
 
 def _flatten(data: Any, path: str = "") -> dict[str, Any]:

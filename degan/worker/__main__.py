@@ -106,7 +106,7 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
     if origin.settings is None:
         user_code.use(arguments.code)
         user_code.check_used(settings)
-    settings = settings.of_run(out / f"w{number}")
+    settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
     if arguments.dry_run:
         incarnation.dry_run()

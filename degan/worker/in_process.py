@@ -16,6 +16,7 @@ from pathlib import Path
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
+from degan.metrics import held_out
 from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.runs import lock
@@ -59,6 +60,8 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     from launch.status.progress import Board
 
     log, signals, errors = Output(), Signals(), list[str]()
+    if held_out.has_one_shard(settings):
+        log.warn(f"warning: {held_out.ONE_SHARD}")
     with lock.held(folder, log.warn):
         with _on_one_redis(settings) as file, _warnings_shown():
             workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.workers)]

@@ -61,13 +61,16 @@ def _prepare(argv: list[str]) -> int:
 
 def prepare(
     file: str, code: str | None = None, apart: Callable[[Callable[[], object]], object] = lambda work: work()
-) -> tuple[degan.settings.Experiment, DataSet]:
+) -> tuple[degan.settings.Experiment, list[DataSet]]:
     """Prepare an experiment whose workers all run on this host; what was found, and the stages, go to standard output.
 
     Args:
         file: the experiment file.
         code: a file of own networks and data.
         apart: called with work that trains: that of the classifier of the metrics, and of a person's own algorithm.
+
+    Returns:
+        The settings, and the data: one for each worker where `data.root` is a list, else one for all.
 
     Raises:
         UsageError: the data is missing, one of the workers could not train with it, or the memory is too small.
@@ -77,20 +80,21 @@ def prepare(
     with log.taking_over():
         settings = degan.settings.load(file, code=code).of_run(Path(file).parent)
         log.show("preparing the data and the metrics")
-        data = _checked(settings, code, log)
-        source = data.source
+        sites = _checked(settings, code, log)
 
         # The hub's client has threads, which no fork of this process may inherit.
         for name in pretrained.needed_by(settings):
             apart(functools.partial(pretrained.load, name))
         # With DINOv2 nothing is measured at the start, so the first picture need not wait for the classifier.
-        if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
-            apart(lambda: classifier.obtain(source))
-        if settings.classifier is not None and code:
-            apart(lambda: _check_task(settings, source))
+        for worker, data in enumerate(sites):
+            if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
+                apart(functools.partial(classifier.obtain, data.source))
+            if settings.classifier is not None and code:
+                apart(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
-            apart(lambda: rehearse(settings, build.on_cpu(settings, source)))
-    return settings, data._replace(generators=inherited.generators() if code else ())
+            apart(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source)))
+    generators = inherited.generators() if code else ()
+    return settings, [data._replace(generators=generators) for data in sites]
 
 
 def dry_run(file: str, code: str | None, run: Path | None) -> None:
@@ -105,15 +109,16 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         if settings.data.download and settings.data.root and settings.data.name in DOWNLOADED:
             settings = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, download=False))
             try:
-                sources.dataset(settings.data).read("test")
+                sources.dataset(settings.at_site(0).data).read("test")
             except DataError:
                 log.show("data: not checked, because the run would download it first")
                 return
 
-        data = _checked(settings, code, log)
+        sites = _checked(settings, code, log)
+        data = sites[0]
         pick_device(settings.device)
-        if settings.classifier is not None and code:
-            _check_task(settings, data.source)
+        for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
+            _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
             rehearse(settings, build.on_cpu(settings, data.source))
 
@@ -125,18 +130,22 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
                     check_same_data(step, checkpoints.values(step), data.found, log.show, data.history, data.changes)
 
 
-def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> DataSet:
-    """The data, after a check that all workers can train with it. Raises as `prepare`."""
+def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[DataSet]:
+    """The data as of `prepare`, after a check that all workers can train with it. Raises as `prepare`."""
     trackers.check(settings)
     user_code.use(code)
     user_code.check_used(settings)
 
-    data = read(settings)
-    log.show("\n".join([*data.found.lines(), *held_out.check(settings, data.found)]))
+    sites = []
+    for worker in range(len(settings.data.site_roots) or 1):
+        sites.append(data := read(settings.at_site(worker)))
+        log.show("\n".join([*data.found.lines(), *held_out.check(settings, data.found)]))
+    if held_out.has_one_shard(settings):
+        log.show(f"data: warning: {held_out.ONE_SHARD}")
     capacity.check(settings, settings.workers, check_fit(settings, data.source))
     if settings.init_from:
         build.build(settings, data.source.sample_shape, len(data.source.classes), 0, torch.device("cpu"), log.show)
-    return data
+    return sites
 
 
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:

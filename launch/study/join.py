@@ -88,7 +88,7 @@ def run(
         changed = _changed(experiment, settings, given, code) if own else []
         _check_folder(folder, invited)
         data = experiment.data
-        if not (root or unread) and data.name == "folder" and not expand(data.root or "", "data.root").exists():
+        if not (root or unread) and data.name == "folder" and not expand(data.folder or "", "data.root").exists():
             raise UsageError(f"there is no folder {data.root}; add --root DIR, the folder with this site's images")
 
         verb = "is invited to" if is_check or unread else "takes part in"

@@ -21,12 +21,14 @@ import numpy as np
 import torch
 from PIL import Image
 
+from degan.data.holdout import hold_out
 from degan.errors import DataError, UsageError
 
 SAMPLES = ("image", "images", "img", "imgs", "picture", "pictures", "pixel_values", "pixels", "sample", "data", "x")
 LABELS = ("label", "labels", "target", "targets", "class", "category", "fine_label", "coarse_label", "y")
 TESTS = ("test", "validation", "valid", "val")
 WANTED = "a dataset with a length and numbered samples, (images, labels), or a pair of these, (train, test)"
+NAME_THE_PARTS = 'expected one, (train, test), or {"train": ..., "valid": ..., "test": ...}'
 _HELD_OUT = 0.1
 _SEED = 20251
 
@@ -34,10 +36,11 @@ _SEED = 20251
 class Columns:
     """Samples and labels that lie apart, as one dataset of pairs. Raises UsageError: they are not equally many."""
 
-    def __init__(self, samples: Any, labels: Any, classes: Any = None) -> None:
+    def __init__(self, samples: Any, labels: Any, fields: Mapping[Any, Any] | None = None) -> None:
         if len(samples) != len(labels):
             raise UsageError(f"your data has {len(samples):,} samples, and {len(labels):,} labels")
-        self.samples, self.labels, self.classes = samples, labels, classes
+        self.samples, self.labels, self.fields = samples, labels, fields
+        self.classes = None if fields is None else fields.get("classes")
 
     def __len__(self) -> int:
         return len(self.samples)
@@ -66,12 +69,17 @@ def datasets_of(given: Any) -> list[Any]:
     if isinstance(given, tuple | list) and given and _is_dataset(given[0]):
         if len(given) == 1:
             return [given[0]]
-        raise UsageError(f"your data has {len(given)} datasets; expected one, or (train, test)")
+        raise UsageError(f"your data has {len(given)} datasets; {NAME_THE_PARTS}")
     return [_dataset(given)]
 
 
-def numbers_of_parts(datasets: Sequence[Any]) -> list[tuple[Any, np.ndarray]]:
+def numbers_of_parts(
+    datasets: Sequence[Any], patients: Sequence[np.ndarray] | None = None
+) -> list[tuple[Any, np.ndarray]]:
     """The dataset and the item numbers of the training part, and of the test part: a seeded tenth of a single dataset.
+
+    Args:
+        patients: of each dataset's items; the tenth then consists of whole patients.
 
     Raises:
         UsageError: too many datasets, or too few samples.
@@ -80,6 +88,10 @@ def numbers_of_parts(datasets: Sequence[Any]) -> list[tuple[Any, np.ndarray]]:
         raise UsageError(f"your data has {len(datasets)} parts; expected one for training, and one for testing")
     if len(datasets) == 2:
         return [(dataset, np.arange(len(dataset))) for dataset in datasets]
+    if patients is not None:
+        groups = [b"%d" % patient for patient in patients[0].tolist()]
+        is_test = np.array(hold_out([0] * len(groups), groups, [None] * len(groups)), dtype=bool)
+        return [(datasets[0], np.flatnonzero(~is_test)), (datasets[0], np.flatnonzero(is_test))]
     order = np.random.default_rng(_SEED).permutation(len(datasets[0]))
     if 0 < len(order) < 3:
         raise DataError(f"your dataset has {len(order)} samples; with so few none can be held out for testing")
@@ -110,7 +122,7 @@ def _dataset(given: Any) -> Any:
         samples, labels = _named(columns, "your data")
         if labels is None:
             return _dataset(samples)
-        return Columns(_dataset(samples), _dataset(labels), columns.get("classes"))
+        return Columns(_dataset(samples), _dataset(labels), columns)
     if isinstance(given, tuple | list) and len(given) == 2 and are_labels(*given):
         return Columns(_dataset(given[0]), _dataset(given[1]))
     if not (hasattr(given, "__getitem__") and hasattr(given, "__len__")) or _shape(given) == ():

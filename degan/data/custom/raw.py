@@ -24,10 +24,12 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 from degan import user_code
 from degan.data.base import Content, Indices, Source
 from degan.data.custom.classes import Label, agree, names_of
-from degan.data.custom.given import LABELS, TESTS, by_parts, numbers_of_parts
+from degan.data.custom.given import LABELS, NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts
+from degan.data.custom.patients import patients_of, shared
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import UNLABELLED
 from degan.errors import DataError, UsageError
+from degan.settings.schema.data import Data
 
 # A larger number is a quantity or a token, and no class.
 MOST_CLASSES = 100_000
@@ -46,6 +48,7 @@ class Rows:
         self._row = getattr(columns, "_make", tuple)
         given = columns.values() if isinstance(columns, Mapping) else columns
         self._columns = [one.to_numpy() if hasattr(one, "iloc") else one for one in given]
+        self.fields = dict(zip(self._keys or (), self._columns, strict=False))
         lengths = [len(one) if hasattr(one, "__len__") else None for one in self._columns]
         if len(set(lengths)) != 1 or None in lengths:
             raise DataError(f"your data has columns of the lengths {lengths}; give each one row for each sample")
@@ -105,35 +108,47 @@ def is_wanted(given: Sequence[Any]) -> bool:
 def has_other_targets(given: Sequence[Any]) -> bool:
     """Whether the first item has more than a sample, and no class label."""
     try:
-        (item,) = user_code.call("dataset", _items, _datasets(given[0])[0], [0])
+        first = next((one for part in given for one in datasets_of(part) if len(one)), [])
+        (item,) = user_code.call("dataset", _items, first, [0])
     except UsageError:
         return False
     return isinstance(item, tuple | list | Mapping) and len(item) > 1 and _label(item) is None
 
 
-def of_given(given: Sequence[Any], split: str) -> DataSet:
-    """The dataset of what the user's `dataset` has given: once, or once for each part. Raises UsageError.
+def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
+    """The dataset of one dataset, of which a tenth is held out, or of a training and a test part. Raises UsageError.
 
     Args:
-        split: `data.split.kind`.
+        valid: the validation part; None without one.
     """
-    datasets = [dataset for one in given for dataset in _datasets(one)]
-    parts = numbers_of_parts(datasets)
-    if not all(len(numbers) for _, numbers in parts):
+    split = str(data.split.__struct_config__.tag)
+    patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
+    parts = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
+    if not len(parts[0][1]):
         raise DataError("your dataset has no samples")
 
     classes: Sequence[str] = (UNLABELLED,)
     labels = [np.zeros(len(numbers), np.int64) for _, numbers in parts]
-    if split not in WITHOUT_LABELS:
-        found = [[_split_label(dataset, number, split) for number in numbers.tolist()] for dataset, numbers in parts]
-        classes, labels = agree(max(map(names_of, datasets), key=len), found)
+    if split not in WITHOUT_LABELS and not data.is_external:
+        # The labels only deal out the samples, so the validation part needs none.
+        found = [[_split_label(one, number, split) for number in numbers.tolist()] for one, numbers in parts[:2]]
+        classes, labels[:2] = agree(max(map(names_of, datasets), key=len), found)
 
-    train, test = (RawSource(*part, of_part, classes) for part, of_part in zip(parts, labels, strict=True))
+    sources = [RawSource(*part, of_part, classes) for part, of_part in zip(parts, labels, strict=True)]
+    groups = []
+    if patients is not None:
+        of_parts = patients * 2 if len(datasets) == 1 else patients
+        groups = [of_part[numbers] for of_part, (_, numbers) in zip(of_parts, parts, strict=True)]
+        for source, of_source in zip(sources, groups, strict=True):
+            source.groups = of_source
+    train, test = sources[:2]
     return DataSet(
         read=lambda part: train if part == "train" else test,
         parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
         values="as your dataset gives them",
-        content=lambda: [repr([len(train), len(test)]).encode(), *labels],
+        warnings=shared(groups),
+        content=lambda: [repr([len(train), len(test)]).encode(), *labels[:2]],
+        valid=None if valid is None else sources[2],
     )
 
 
@@ -143,7 +158,7 @@ def _items(dataset: Any, numbers: list[int]) -> list[Any]:
     return [dataset[number] for number in numbers]
 
 
-def _datasets(given: Any) -> list[Any]:
+def datasets_of(given: Any) -> list[Any]:
     """One dataset; or two, for training and for testing. Raises UsageError."""
     if isinstance(given, Mapping) and all(_PART.search(str(key)) for key in given):
         given = by_parts(given)
@@ -175,7 +190,7 @@ def _dataset(given: Any) -> Any:
     if hasattr(given, "iloc"):
         return given.to_numpy()
     if isinstance(given, tuple | list) and len(given) > 2 and isinstance(given[0], torch.utils.data.Dataset):
-        raise UsageError(f"your data has {len(given)} datasets; expected one, or (train, test)")
+        raise UsageError(f"your data has {len(given)} datasets; {NAME_THE_PARTS}")
     if isinstance(given, Mapping) and len(given) > 2 and set(given) == set(range(len(given))):
         return [given[number] for number in range(len(given))]
     if isinstance(given, Mapping | tuple) or isinstance(given, list) and len(given) == 2:

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import ConcatDataset
 
 from degan import user_code
 from degan.data import history
 from degan.data.base import Content, Indices, Source, sha256_of
-from degan.data.custom import raw
+from degan.data.custom import raw, valid_part
 from degan.data.custom.classes import Label, agree, label_of, names_of
-from degan.data.custom.given import datasets_of, numbers_of_parts, parted
+from degan.data.custom.given import TESTS, datasets_of, numbers_of_parts, parted
+from degan.data.custom.patients import patients_of, shared
 from degan.data.custom.sample import EIGHT_BITS, FREE, Sample, common, in_words, read
-from degan.data.data_set import DIGEST_DIGITS, DataSet
+from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.history import Entry, History
@@ -35,41 +37,65 @@ from degan.utils.paths import expand
 # Images that fill a smaller part of their range are probably masks or labels, or have another range.
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
+# What the user's function has given for each root, and the readings of that; they last as long as the function.
+_GIVEN: weakref.WeakKeyDictionary[user_code.Maker, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
+_READINGS: weakref.WeakKeyDictionary[user_code.Maker, dict[str, DataSet]]
+_GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
 def own_data(data: Data) -> DataSet:
     """The dataset of `--code` or of `degan.train`. Raises UsageError: there is none, or it cannot be used."""
     # The workers of a run that are threads of one process share one reading.
     run = re.sub(r"/w[0-9]+$", "", data.history) if isinstance(data, RunData) else ""
-    key = repr((run, data.root, data.split, data.classes, data.channels, data.size, data.window, data.label_map))
-    return _made_once(user_code.part("dataset", "data.name"), _Key(key, data))
+    declared = data.classes, data.channels, data.size, data.window, data.label_map
+    key = repr((run, data.folder, data.split, declared, data.group_by, data.is_external))
+    make = user_code.part("dataset", "data.name")
+    readings = _READINGS.setdefault(make, {})
+    if key not in readings:
+        readings[key] = _made(make, data)
+    return readings[key]
 
 
-@dataclass(frozen=True)
-class _Key:
-    """Settings as the key of a cache."""
-
-    text: str
-    data: Data = field(compare=False)
-
-
-@functools.lru_cache(maxsize=1)
-def _given(make: user_code.Maker, root: str | None) -> list[Any]:
-    return make(root)
-
-
-@functools.lru_cache(maxsize=1)
-def _made_once(make: user_code.Maker, key: _Key) -> DataSet:
-    data = key.data
-    root = None if data.root is None else expand(data.root, "data.root")
-    found = _of_given(_given(make, None if root is None or make.root is None else str(root)), data)
+def _made(make: user_code.Maker, data: Data) -> DataSet:
+    root = None if data.folder is None else expand(data.folder, "data.root")
+    given_root = None if root is None or make.root is None else str(root)
+    given = _GIVEN.setdefault(make, {})
+    optional = PARTS if data.is_external else ("test",) if isinstance(data.split, Own) else ()
+    if (given_root, optional) not in given:
+        given[given_root, optional] = make(given_root, optional)
+    found = _of_given(given[given_root, optional], data, lambda part: make.part(part, given_root))
     if root is not None and make.root is None:
+        if data.site_roots:
+            raise DataError("data.root: lists a folder for each worker, but your dataset has no parameter root; add it")
         unused = f"data.root (--root) is not used, because your dataset has no parameter root: {shown(root)}"
         return dataclasses.replace(found, warnings=[*found.warnings, unused])
     return dataclasses.replace(found, root=root)
 
 
-def _of_given(parts: list[Any], data: Data) -> DataSet:
+def _parts(
+    given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
+) -> tuple[list[Any], Any]:
+    """One dataset, or those for training and testing; and the one for validation, or None. Raises UsageError."""
+    if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
+        given = [{"train": [], **given[0]}]
+    datasets = [dataset for one in given for dataset in unpack(one)]
+    valid = valid_part.find(given, datasets, ask, unpack) if len(datasets) == 2 else None
+    valid = valid if valid is not None and len(valid) else None
+    if not data.is_external:
+        return datasets, valid
+    filled = [one for one in (*datasets, valid) if one is not None and len(one)]
+    return [_Joined(filled) if filled else [], []], None
+
+
+class _Joined(ConcatDataset[Any]):
+    """The parts of external data as one dataset."""
+
+    @property
+    def classes(self) -> tuple[str, ...] | None:
+        return max(map(names_of, self.datasets), key=len) or None
+
+
+def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
     if raw.is_wanted(parts):
         if (stored := _as_stored(parts, data)) is not None:
             return stored
@@ -78,11 +104,13 @@ def _of_given(parts: list[Any], data: Data) -> DataSet:
                 "data.classes, channels, size, window and label_map change images and labels, but your loss gets the "
                 "items as they are; leave them out, and convert the items in your dataset"
             )
-        return raw.of_given(parts, str(data.split.__struct_config__.tag))
+        datasets, valid = _parts(parts, data, ask, raw.datasets_of)
+        return raw.of_datasets(datasets, data, valid)
     if user_code.optional("collate_fn") is not None and user_code.optional("generator") is None:
         user_code.warn("your collate_fn is not used for a classifier's samples; call the network model, and add a loss")
     try:
-        return of_datasets([dataset for given in parts for dataset in datasets_of(given)], data)
+        datasets, valid = _parts(parts, data, ask, datasets_of)
+        return of_datasets(datasets, data, valid)
     except UsageError as error:
         if user_code.optional("classifier") is None or not raw.has_other_targets(parts):
             raise
@@ -100,14 +128,20 @@ def _as_stored(parts: list[Any], data: Data) -> DataSet | None:
     return None
 
 
-def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN) -> DataSet:
+def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
     """Look at one dataset, of which a seeded tenth is held out, or at a training and a test part.
+
+    Args:
+        valid: the validation part; None without one.
 
     Raises:
         UsageError: a sample or a label cannot be used.
     """
     ranges = Ranges()
-    train, test = (_look(_Items(*part, data.size, data.channels), ranges) for part in numbers_of_parts(datasets))
+    patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
+    of_train, of_test = (_Items(*part, data.size, data.channels) for part in numbers_of_parts(datasets, patients))
+    train = _look(of_train, ranges)
+    test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
@@ -119,6 +153,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN) -> DataSet:
 
     names = max(map(names_of, datasets), key=len)
     classes, labels = agree(names, [train.labels, test.labels])
+    own_classes, mapped = classes, None
     left_out, warnings = LeftOut(), list(_doubts_of_values(ranges, shape, data))
     if data.classes or data.label_map:
         counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
@@ -131,8 +166,10 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN) -> DataSet:
 
     before = history.of_run(data)
     if len(datasets) == 1:
-        (train, labels[0]), (test, labels[1]) = _divided_as(before or history.of_ancestor(data), train, test, labels)
-    if not len(labels[0]) or not len(labels[1]):
+        (train, labels[0]), (test, labels[1]) = _divided_as(
+            before or history.of_ancestor(data), train, test, labels, None if patients is None else patients[0]
+        )
+    if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
         raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
 
     scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
@@ -142,6 +179,24 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN) -> DataSet:
         "train": OwnSource(train, labels[0], classes, shape, scales),
         "test": OwnSource(test, labels[1], classes, shape, scales),
     }
+    if valid is not None:
+        try:
+            looked, of_valid = _look_at_valid(
+                _Items(valid, np.arange(len(valid)), data.size, data.channels), own_classes
+            )
+            if mapped is not None:
+                looked, of_valid = _mapped(looked, [own_classes[label] for label in of_valid], mapped, left_out)
+            sources["valid"] = OwnSource(looked, of_valid, classes, shape, scales)
+            for number in range(len(of_valid)):
+                sources["valid"].take([number])
+        except UsageError as error:
+            # No weight depends on this part, so it stops no run.
+            sources.pop("valid", None)
+            warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
+    if patients is not None:
+        for source, of_dataset in zip(sources.values(), patients * 2 if len(datasets) == 1 else patients, strict=False):
+            source.groups = of_dataset[source.numbers]
+        warnings += shared([source.groups for source in sources.values() if source.groups is not None])
 
     contents = [*train.contents, *test.contents]
     is_test = [False] * len(train.contents) + [True] * len(test.contents)
@@ -164,7 +219,16 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN) -> DataSet:
         content=lambda: labels,
         history=now,
         changes=changes,
+        valid=sources.get("valid") or None,
     )
+
+
+def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.ndarray]:
+    """A validation part and its labels among the classes of the other parts. Raises UsageError: it does not fit."""
+    looked = _look(items, Ranges())
+    if names_of(items.dataset) not in ((), tuple(classes)):
+        raise DataError(f"its classes are {', '.join(names_of(items.dataset))}; give all parts the same ones")
+    return looked, agree(classes, [looked.labels])[1][0]
 
 
 def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut) -> tuple[_Looked, np.ndarray]:
@@ -177,7 +241,7 @@ def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut
 
 
 def _divided_as(
-    earlier: History | None, train: _Looked, test: _Looked, labels: list[np.ndarray]
+    earlier: History | None, train: _Looked, test: _Looked, labels: list[np.ndarray], patients: np.ndarray | None
 ) -> list[tuple[_Looked, np.ndarray]]:
     """The two parts of one dataset with their labels, in which the samples of an earlier reading have their part."""
     contents = [*train.contents, *test.contents]
@@ -188,7 +252,8 @@ def _divided_as(
         return [(train, labels[0]), (test, labels[1])]
 
     numbers, of_all = np.concatenate([train.items.numbers, test.items.numbers]), np.concatenate(labels)
-    is_test = np.array(hold_out(of_all.tolist(), [b"%d" % number for number in numbers], fixed))
+    groups = numbers if patients is None else patients[numbers]
+    is_test = np.array(hold_out(of_all.tolist(), [b"%d" % group for group in groups], fixed))
     items = dataclasses.replace(train.items, numbers=numbers)
     both = _Looked(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
     order = np.argsort(numbers)
@@ -257,6 +322,7 @@ class OwnSource(Source):
         super().__init__(labels, classes, sample_shape)
         self._items, self._digest = part.items, part.digest
         self._scales = scales
+        self.numbers = part.items.numbers
 
     def take(self, indices: Indices) -> torch.Tensor:
         samples = [self._take(int(self._items.numbers[index])) for index in indices]
@@ -353,7 +419,7 @@ def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Ite
 
 def _doubts_of_parts(train: _Looked, test: _Looked, labels: np.ndarray, classes: Sequence[str]) -> Iterator[str]:
     """Warnings about the test part, and about the labels of both parts; `classes` is empty where they are declared."""
-    if test.labels[0].value is None and train.labels[0].value is not None and classes:
+    if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
         yield f"the test samples have no labels; all are taken for {classes[0]}"
     if train.digest == test.digest:
         yield "the test samples are the training samples, so the metrics say nothing about new ones"

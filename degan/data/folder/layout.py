@@ -2,7 +2,7 @@
 
     root/train/<class>/...  root/test/<class>/...     the parts by the usual names, in any case (see `role`)
     root/images/train/...   root/images/test/...      the same, one folder further down
-    root/train/<class>/...  root/valid/<class>/...    the validation part measures, where there is no test part
+    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part, where there is no other
     root/<class>/...                                  no parts: a tenth of every class is held out (`parts`)
 
 A label list takes the place of class folders (`label_lists`). Images without either are one class.
@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.extras import BY_CODE
@@ -46,12 +46,14 @@ class Layout:
         tested: those of the test part; None where no folder is set apart for testing.
         origin: where the parts come from, for the user.
         lists: what label lists say of the images.
+        validated: those of a validation part beside the test part.
     """
 
     classes: list[Folder]
     tested: list[Folder] | None
     origin: str
     lists: Lists
+    validated: list[Folder] = field(default_factory=list)
 
     @property
     def names(self) -> list[str]:
@@ -67,8 +69,8 @@ class Layout:
     def _subfolders(self) -> dict[str, str]:
         """By the path of each image, the name of the first folder below its class at which the images part ways."""
         names: dict[str, str] = {}
-        groups = [folder.pictures() for folder in (*self.classes, *(self.tested or ()))]
-        places = [folder.path for folder in (*self.classes, *(self.tested or ()))]
+        groups = [folder.pictures() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
+        places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         for place in dict.fromkeys(places):
             paths = [file.path for files, its in zip(groups, places, strict=True) if its == place for file in files]
             start = len(place) + 1 if place else 0
@@ -100,27 +102,36 @@ def find(tree: Folder, left_out: LeftOut, data: Data = _PLAIN, is_first_release:
         lists = LabelLists(tree, left_out, data)
 
     place = _place_of_parts(tree, left_out)
-    tested = None
+    tested: list[Folder] | None = None
+    validated: list[Folder] = []
     if not roles(place.folders):
         home, origin = place, "no folders for parts"
         classes = _classes(home, lists, left_out)
     else:
-        train, tests = _parts(place)
+        train, tests = _parts(place, data.is_external)
         _leave_out_loose(place, left_out)
-        home, origin = _inner(train, "train", left_out), f"training: {shown(train.path)}"
+        home, origin = _inner(train, roles(place.folders)[train.path], left_out), f"training: {shown(train.path)}"
         classes = _classes(home, lists, left_out)
-        if tests:
-            its_role = _choose(tests, classes, lists, left_out)
+        may_lack_test = isinstance(data.split, Own) or data.is_external
+        if tests and may_lack_test and not any(part.has_pictures for part in tests.values()):
+            tested = []
+        elif tests:
+            its_role = _choose(tests, classes, lists)
             tested = _classes(_inner(tests[its_role], its_role, left_out), lists, left_out)
             if not data.classes and not data.label_map:
                 _refuse_unknown(tested, classes, train)
             origin += f"; testing: {shown(tests[its_role].path)}"
+            for other_role, other in tests.items():
+                if other_role == "valid" != its_role and (validated := _validated(other, classes, lists, left_out)):
+                    origin += f"; validation: {shown(other.path)}"
+                elif other_role != its_role:
+                    _leave_out_part(other, left_out)
     lists.leave_out_unused()
 
     # A site without images of a class has its empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
         classes = [inner for inner in home.folders if inner.has_pictures or not (inner.has_others or inner.folders)]
-    return Layout(classes, tested, origin, lists)
+    return Layout(classes, tested, origin, lists, validated)
 
 
 def as_one_class(layout: Layout) -> Layout:
@@ -158,8 +169,11 @@ def _parts_below(folder: Folder) -> Iterator[Folder]:
         yield from _parts_below(inner)
 
 
-def _parts(place: Folder) -> tuple[Folder, dict[str, Folder]]:
-    """The training part among the sub-folders, and the parts that could measure by their roles, "test" first."""
+def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
+    """The training part among the sub-folders, and the parts that could measure by their roles, "test" first.
+
+    Nothing is trained on external data, so any of its parts can stand for the training part.
+    """
     named = roles(place.folders)
     parts = {}
     for its_role in WORDS:
@@ -169,7 +183,9 @@ def _parts(place: Folder) -> tuple[Folder, dict[str, Folder]]:
         if folders:
             parts[its_role] = folders[0]
 
-    train = parts.pop("train", None)
+    if is_external:
+        parts = {its_role: part for its_role, part in parts.items() if part.has_pictures} or parts
+    train = parts.pop(next(iter(parts)) if is_external else "train", None)
     if train is None:
         raise DataError(
             f"data.root: {_and(list(parts.values()))} looks like a part for testing, and {place} has no train folder; "
@@ -185,8 +201,8 @@ def _parts(place: Folder) -> tuple[Folder, dict[str, Folder]]:
     return train, parts
 
 
-def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, left_out: LeftOut) -> str:
-    """The role of the part that measures: the first one whose pictures are in classes. The other one is left out."""
+def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists) -> str:
+    """The role of the test part: that of the first one whose images are in classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not isinstance(lists, FirstLists):
         sorted_roles = [its_role for its_role, part in tests.items() if part.has_pictures]
@@ -199,12 +215,23 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, left_
             f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away, and a tenth of each "
             "class is held out"
         )
-    for part in (part for its_role, part in tests.items() if its_role != sorted_roles[0]):
-        paths = [file.path for file in part.pictures()]
-        left_out.add(f"image of a part that is not used ({shown(part.path)})", *paths)
-        if not paths:
-            left_out.add(EMPTY, part.path)
     return sorted_roles[0]
+
+
+def _validated(part: Folder, classes: list[Folder], lists: Lists, left_out: LeftOut) -> list[Folder]:
+    """The class folders of a validation part; none where its images are not in classes, which stops no run."""
+    try:
+        found = _classes(_inner(part, "valid", left_out), lists, left_out)
+    except DataError:
+        return []
+    return found if (found[0].name == ALL) == (classes[0].name == ALL) else []
+
+
+def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
+    paths = [file.path for file in part.pictures()]
+    left_out.add(f"image of a part that is not used ({shown(part.path)})", *paths)
+    if not paths:
+        left_out.add(EMPTY, part.path)
 
 
 def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:

@@ -62,7 +62,7 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
         yield f"the classes {other} and {alike[other.casefold()]} differ only in capital letters; are they one class?"
 
     trained, tested = ({picture.label for picture in parts.of(is_test)} for is_test in (False, True))
-    if untested := [name for label, name in enumerate(classes) if label in trained - tested]:
+    if tested and (untested := [name for label, name in enumerate(classes) if label in trained - tested]):
         yield f"no test images of {few(untested)}"
     if untrained := [name for label, name in enumerate(classes) if label in tested - trained]:
         yield f"only test images of {few(untrained)}"

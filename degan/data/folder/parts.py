@@ -1,4 +1,4 @@
-"""The training part and the test part of a folder, image by image.
+"""The parts of a folder, image by image.
 
 The first of these decides on an image's part: a split column, the folders of the parts, the run's history, the
 hold-out. The hold-out keeps the images of a patient together, and those of a volume.
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.declared import class_map
+from degan.data.declared import class_among, class_map
 from degan.data.folder import dicom, nifti, tables
 from degan.data.folder.check import Facts
 from degan.data.folder.layout import Layout
@@ -26,7 +26,7 @@ from degan.settings.schema.data import FOLDER, NONE, Data, Own
 NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
 NO_PART = "image without train, val or test in the split column"
-VALIDATION = "image that the split column marks for validation"
+OTHER_CLASS = "validation image of a class that is not trained on"
 
 # The metrics of a GAN compare with two test images at least.
 _LEAST_AT_A_SITE = 2
@@ -85,17 +85,21 @@ class Labelled(NamedTuple):
     Attributes:
         pictures: one for each file, by label and name.
         is_test: by the path of each file; None where the data names no test part.
+        valid: the files of the data's own validation part, which are not among `pictures`.
     """
 
     names: tuple[str, ...]
     pictures: list[Picture]
     is_test: dict[str, bool] | None
     warnings: list[str]
+    valid: Sequence[Picture] = ()
 
 
 def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
     """Map the folders, or the labels of a list, onto the classes. Raises DataError: no image is of a class."""
     folders = [*((one, False) for one in layout.classes), *((one, True) for one in layout.tested or ())]
+    if data.is_external:
+        folders += [(one, False) for one in layout.validated]
     counts: Counter[str] = Counter()
     for folder, _ in folders:
         counts[shown(folder.name)] += len(folder.pictures())
@@ -112,6 +116,10 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
         is_test |= {file.path: is_tested for file in files}
     pictures.sort(key=lambda picture: (picture.label, picture.file.key))
 
+    if data.is_external:
+        return Labelled(classes.classes, pictures, dict.fromkeys(is_test, False), classes.warnings)
+
+    valid = _validated(layout, classes.classes, data, left_out)
     has_test = layout.tested is not None
     if column := layout.lists.parts:
         test = "test" if "test" in column.values() or has_test and "valid" not in column.values() else "valid"
@@ -119,11 +127,42 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
             if path in column and column[path] in ("train", test):
                 is_test[path] = column[path] == test
             elif path in column or not has_test:
-                left_out.add(VALIDATION if path in column else NO_PART, path)
+                left_out.add(NO_PART, *([] if path in column else [path]))
                 del is_test[path]
+        valid += [one for one in pictures if one.file.path in column and one.file.path not in is_test]
         pictures = [picture for picture in pictures if picture.file.path in is_test]
         has_test = any(is_test.values())
-    return Labelled(classes.classes, pictures, is_test if has_test else None, classes.warnings)
+    return Labelled(classes.classes, pictures, is_test if has_test else None, classes.warnings, valid)
+
+
+def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[Picture]:
+    """The files of the validation folder. They add no class, so that the networks are the same without them."""
+    valid = []
+    for folder in layout.validated:
+        name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
+        number = class_among(names, name, data)
+        if number is None:
+            left_out.add(OTHER_CLASS, *(file.path for file in files))
+        else:
+            valid += [Picture(file, file.key.removeprefix(prefix), number) for file in files]
+    return sorted(valid, key=lambda picture: (picture.label, picture.file.key))
+
+
+def validation_part(
+    labelled: Labelled, layout: Layout, facts: Mapping[File, Facts], parts: Parts, data: Data, left_out: LeftOut
+) -> Parts:
+    """The frames of the data's own validation part, as samples without a test part. Raises as `divide`."""
+    pictures = _frames(labelled.valid, facts, left_out)
+    patients = [""] * len(pictures) if layout.is_first_release else _patients(pictures, layout, facts, data)
+    valid = Parts(parts.names, pictures, [False] * len(pictures), Matches([]), "", patients)
+    for name, is_test in (("training", False), ("test", True)):
+        others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
+        if shared := sum(patient in others for patient in patients):
+            valid.warnings.append(
+                f"{shared:,} of {len(pictures):,} validation images are of patients who have {name} images too; give "
+                "each patient one part"
+            )
+    return valid
 
 
 def divide(

@@ -22,11 +22,11 @@ from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, layout, layout_warnings, nifti
 from degan.data.folder.check import Checker, Facts, unreadable
-from degan.data.folder.parts import Parts, Picture, content_of, divide, label
+from degan.data.folder.parts import Parts, Picture, content_of, divide, label, validation_part
 from degan.data.folder.tree import DICOM, PILLOW, File, read_tree
 from degan.data.history import Entry, History
 from degan.data.names import shown
-from degan.data.pixels import COLOUR, OWN_RANGE, RULE_OF_8_BITS, Ranges, Scale, decode, pixels_of
+from degan.data.pixels import COLOUR, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode, pixels_of
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
@@ -100,14 +100,15 @@ def _read(
     pictures = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
     if not pictures["train"]:
         raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
-    if not pictures["test"] and earlier:
+    may_lack_test = isinstance(data.split, Own) or data.is_external
+    if not pictures["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
-    if not pictures["test"]:
+    if not pictures["test"] and not may_lack_test:
         other = ", or set data.label_column: none if the folders are no classes" * (len(found.classes) > 1)
         raise DataError(f"data.root: {shown(root)} leaves no images for testing; give every class two or more{other}")
 
     train, test = (list(dict.fromkeys(picture.file for picture in pictures[part])) for part in PARTS)
-    files = checker.check([*train, *test], test)
+    files = checker.check([*train, *test], test or train)
     contents = {part: _content(pictures[part], parts.names, files) for part in PARTS}
     whole = [b"\0part\0" + content for content in contents.values()]
 
@@ -126,8 +127,19 @@ def _read(
 
     def read(part: Part) -> FolderSource:
         source = FolderSource(pictures[part], contents[part], common, image_size=min(sizes[0]))
-        source.groups = np.array(parts.groups(is_test=part == "test"))
+        source.groups = np.array(parts.groups(is_test=part == "test"), dtype=np.int64)
         return source
+
+    valid, valid_warnings = None, []
+    try:
+        if labelled.valid:
+            valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
+            facts = checker.check(valid_files, valid_files)
+            of_valid = validation_part(labelled, found, facts, parts, data, left_out)
+            valid, valid_warnings = _valid_source(of_valid, facts, common, min(sizes[0])), of_valid.warnings
+    except DataError as error:
+        # No weight depends on this part, so it stops no run.
+        valid_warnings = [f"the validation part is not used: {error}"]
 
     windows = Counter(facts.window for facts in files.values() if facts.window)
     return DataSet(
@@ -140,6 +152,7 @@ def _read(
         left_out=left_out,
         warnings=[
             *layout_warnings.of_folders(found, parts, left_out),
+            *valid_warnings,
             *layout_warnings.of_patients(found, parts, data),
             *layout_warnings.of_files(files, common.scales),
             *history.of_other_classes(None if before else earlier, parts.names),
@@ -149,7 +162,17 @@ def _read(
         history=now,
         changes=changes,
         ct_window=windows.most_common(1)[0][0] if windows else None,
+        valid=valid,
     )
+
+
+def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image_size: int) -> FolderSource | None:
+    """Raises DataError: the images have values for which the training images give no scale."""
+    if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
+        raise DataError(f"it has {min(kinds)}, and the other parts have none; save all images alike")
+    source = FolderSource(valid.pictures, _content(valid.pictures, valid.names, files), common, image_size)
+    source.groups = np.array(valid.groups(is_test=False))
+    return source if len(source) else None
 
 
 def _are_patients(found: layout.Layout, checker: Checker) -> bool:

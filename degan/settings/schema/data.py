@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.errors import SettingsError
+from degan.errors import DataError, SettingsError
 from degan.settings.schema.base import Natural, Positive, Rate, Settings
 
 # The data sets that have points in the plane.
@@ -108,7 +108,7 @@ class Data(Settings, frozen=True):
         "movielens",
         "own",
     ]
-    root: str | None = None
+    root: str | tuple[Text, ...] | None = None
     download: bool = False
     split: Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own = Iid()
     batch_size: Positive = 32
@@ -120,6 +120,24 @@ class Data(Settings, frozen=True):
     label_file: Text | None = None
     label_column: Text | None = None
     label_map: dict[Text | int, Text | int | None] = {}
+    validation: Annotated[float, msgspec.Meta(ge=0, le=0.5)] = 0.0
+
+    @property
+    def folder(self) -> str | None:
+        """`root` for a reader of the data. Raises DataError: it is a list; see `Experiment.at_site`."""
+        if isinstance(self.root, tuple):
+            raise DataError("data.root: lists a folder for each worker, and one is needed; add --set data.root=DIR")
+        return self.root
+
+    @property
+    def site_roots(self) -> tuple[str, ...]:
+        """The folder of each worker, where `root` lists them; else empty."""
+        return self.root if isinstance(self.root, tuple) else ()
+
+    @property
+    def is_external(self) -> bool:
+        """Whether no model has trained on this data; all its samples are then read as the part "train"."""
+        return False
 
     @property
     def class_names(self) -> tuple[str, ...]:
@@ -133,8 +151,8 @@ class Data(Settings, frozen=True):
 
     def _check_declaration(self) -> None:
         readers: dict[str, tuple[str, ...]]
-        readers = dict.fromkeys(("classes", "channels", "size", "window", "label_map"), OF_SITES)
-        readers |= dict.fromkeys(("group_by", "label_file", "label_column"), OF_SITES[:1])
+        readers = dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
+        readers |= dict.fromkeys(("label_file", "label_column"), OF_SITES[:1])
         values = msgspec.structs.asdict(self)
         for key, names in readers.items():
             if values[key] and self.name not in names:
@@ -154,13 +172,20 @@ class Data(Settings, frozen=True):
                     f"({', '.join(classes)}); write YOUR_LABEL: CLASS"
                 )
 
-    def check(self) -> None:
+    def check(self, workers: int = 1) -> None:
         """Refuse a declaration or a split that does not fit the data.
 
         Raises:
             SettingsError: names the key.
         """
         self._check_declaration()
+        if isinstance(self.root, tuple) and not isinstance(self.split, Own):
+            raise SettingsError("data.root: a list gives each worker its own data; set data.split.kind: own")
+        if isinstance(self.root, tuple) and len(self.root) != workers:
+            raise SettingsError(
+                f"data.root: expected one folder for each of the {workers} workers, found {len(self.root)}; change the "
+                "list, or peers"
+            )
         if isinstance(self.split, People) and self.name not in ("femnist", "movielens"):
             raise SettingsError(f"data.split.kind: {self.name} has no user IDs; femnist and movielens do")
         if isinstance(self.split, Own) and self.name == "movielens":
@@ -175,7 +200,19 @@ class RunData(Data, frozen=True):
     Attributes:
         history: the folder of the run, or of one of its workers. Its images keep their part, training or test.
         ancestor: the same of the run that `init_from` names; used until this run has a history.
+        roots: the list of which `root` is one.
+        external: as `is_external`.
     """
 
     history: str = ""
     ancestor: str = ""
+    roots: tuple[str, ...] = ()
+    external: bool = False
+
+    @property
+    def site_roots(self) -> tuple[str, ...]:
+        return self.roots or super().site_roots
+
+    @property
+    def is_external(self) -> bool:
+        return self.external

@@ -6,6 +6,7 @@ other keys are allowed. `degan/` looks a model, a data set or a mode up by the s
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -130,6 +131,20 @@ class Experiment(Settings, frozen=True, kw_only=True):
         values.update(history=str(folder), ancestor=self.init_from or "")
         return msgspec.structs.replace(self, data=RunData(**values))
 
+    def at_site(self, worker: int) -> Experiment:
+        """The settings with the data of one worker, where `data.root` lists a folder for each."""
+        roots = self.data.site_roots
+        if not roots:
+            return self
+        if worker >= len(roots):
+            raise SettingsError(f"data.root: lists {len(roots)} folders, and none for worker {worker}; add it")
+        values = msgspec.structs.asdict(self.data) | {"root": roots[worker], "roots": roots}
+        if values.get("history"):
+            folder = Path(values["history"])
+            run = folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
+            values["history"] = str(run / f"w{worker}")
+        return msgspec.structs.replace(self, data=RunData(**values))
+
     @property
     def _network(self) -> AnyModel | AnyClassifier:
         found = self.classifier if self.model is None else self.model
@@ -166,7 +181,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if self.peers == []:
             raise SettingsError("peers: empty; list one Redis URL per worker, or give a number for the local launcher")
         self.bus.check(self.workers)
-        self.data.check()
+        self.data.check(self.workers)
         self.optimiser.check()
         self.check_networks()
         self._check_size()

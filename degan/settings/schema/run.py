@@ -17,11 +17,13 @@ class Run(Settings, frozen=True):
     log: tuple[Literal["tensorboard", "wandb", "mlflow"], ...] = ()
     evaluate_every: Natural = 500
     evaluate_samples: Annotated[int, msgspec.Meta(ge=64, le=2**63 - 1)] | None = None
+    evaluate_batch_size: Positive | None = None
     metrics: tuple[Literal["kid", "precision_recall", "density_cover", "fd_dinov2", "utility"], ...] = ()
     snapshot_every: Natural = 500
     checkpoint_every: Natural | None = None
     keep_checkpoints: Positive = 3
     keep_best: bool = True
+    patience: Positive | None = None
     record: bool = False
     baseline: bool = False
     share_verdict: bool = False

@@ -54,7 +54,7 @@ def as_called(saved: Saved) -> AsCalled:
     """The network of a checkpoint as its loss calls it. Raises UsageError: there is no data, or no such call."""
     settings, network, calls = saved.settings, saved.network, []
     step = task.task_of(settings, network, saved.sample_shape).step
-    test = load(settings.data, settings.image_size, "test")
+    test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
     batch = task.on_device(test.batch(range(min(SAMPLES, len(test)))), not saved.sample_shape, CPU)
     with network.register_forward_pre_hook(lambda _, *call: calls.append(call), with_kwargs=True):
         step(network, batch)

@@ -115,7 +115,9 @@ class Saved:
         settings = settings_of(run)
         workers = range(settings.workers) if worker is None else (worker,)
         for number in workers:
-            saved = cls._newest(settings, number, Checkpoints(run / f"w{number}" / "checkpoints", keep=1), best)
+            saved = cls._newest(
+                settings.at_site(number), number, Checkpoints(run / f"w{number}" / "checkpoints", keep=1), best
+            )
             if saved is not None:
                 return saved
         whose = "any worker" if worker is None else f"worker {worker}"

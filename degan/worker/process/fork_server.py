@@ -184,7 +184,9 @@ def _serve_run(argv: list[str]) -> int:
 
         def work(call: Call, signals: ThreadSignals | None = None, stream: TextIO | None = None) -> int:
             command_line = [sys.executable, "-m", "degan.worker", *call.words]
-            return worker.main(call.words, Origin(command_line, signals, stream, settings, data))
+            # A call begins with the worker's number.
+            own_data = data[int(call.words[0])] if settings.data.site_roots else data[0]
+            return worker.main(call.words, Origin(command_line, signals, stream, settings, own_data))
 
         if len(calls) == 1:
             return work(calls[0])

@@ -188,7 +188,7 @@ def test_an_archive_of_medmnist(root, shape, slices, channels):
     for place in (root, root / "bloodmnist.npz"):
         found = found_in(place, classes=("normal", "ill", "rare"))
         assert (found.train, found.test) == ((3 * slices, 3 * slices, 0), (2 * slices, slices, 0))
-        assert found.left_out["image of the validation part"][0] == 2
+        assert found.valid == (slices, slices, 0) and not found.left_out
     samples = levels(taken(root, "test", size=8)).transpose(0, 2, 3, 1)
     np.testing.assert_array_equal(samples, arrays["test_images"].reshape(-1, 8, 8, channels))
     assert taken(root, size=4, channels=3).shape == (6 * slices, 3, 4, 4)

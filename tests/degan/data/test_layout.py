@@ -135,10 +135,10 @@ def test_a_class_whose_name_is_like_a_parts_is_a_class(tmp_path, name):
     assert set(found.classes) == {name, "other"}
 
 
-def test_of_three_parts_the_third_is_left_out_and_named(tmp_path):
+def test_of_three_parts_the_third_is_for_validation(tmp_path):
     found = found_in(make(tmp_path, "train/a/1.png", "valid/a/1.png", "valid/a/2.png", "test/a/1.png"))
     assert found.test == (1,) and paths(tmp_path, "test") == ["test/a/1.png"]
-    assert found.left_out == {"image of a part that is not used (valid)": (2, "valid/a/1.png")}
+    assert found.valid == (2,) and not found.left_out
 
 
 def test_a_flat_test_folder_gives_way_to_a_sorted_validation_part(tmp_path):

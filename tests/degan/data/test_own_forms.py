@@ -136,7 +136,7 @@ def test_points_as_plain_numbers():
         (iter(PAIRS), "your dataset is a list_iterator; expected a dataset"),
         ([], "your dataset has no samples"),
         (tuple(PAIRS[:2]), "your dataset has 2 samples; with so few none can be held out for testing"),
-        ((TensorDataset(FIRST),) * 3, r"your data has 3 datasets; expected one, or \(train, test\)"),
+        ((TensorDataset(FIRST),) * 3, r"your data has 3 datasets; expected one, \(train, test\), or"),
         ((PICTURES, LABELS[:5]), "your data has 12 samples, and 5 labels"),
         (
             {"picture": PICTURES, "image": PICTURES},

@@ -83,7 +83,8 @@ def own_data(dataset) -> Data:
 
 
 def own_parts(part: str) -> list:
-    return [(noise(number + len(part), 5, 6, 1, most=70_000), ("cat", "dog")[number % 2]) for number in range(6)]
+    seed = {"train": 5, "test": 4}[part]
+    return [(noise(number + seed, 5, 6, 1, most=70_000), ("cat", "dog")[number % 2]) for number in range(6)]
 
 
 # For each case the function that makes its data in a folder, and the size at which nothing is resized.

@@ -29,6 +29,7 @@ PRIVATE = {
     *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
     "run.log",
     "run.record",
+    "run.evaluate_batch_size",
     "run.baseline",
     "run.share_verdict",
     "bus.keep_result_h",

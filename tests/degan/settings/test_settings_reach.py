@@ -584,6 +584,8 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"keep_local", "class_statistics", "mode[multi_discriminator].own_classes"}
     # Of these see test_declared.py and test_growth.py in tests/degan/data.
     mine -= {"init_from", *(f"data.{name}" for name in OF_SITES)}
+    # Of these see tests/degan/data/test_validation.py and tests/degan/test_best_round.py.
+    mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.share_verdict"}
     rows = {row.path for (of, _), some in ROWS.items() if of == mode for row in some}
     assert rows | UNUSED.get(mode, {}).keys() == mine

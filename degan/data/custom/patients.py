@@ -1,0 +1,71 @@
+"""The patients of a custom dataset: `data.group_by` names one of its attributes, or a key of its items."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Subset
+
+from degan import user_code
+from degan.errors import DataError
+from degan.settings.schema.data import NONE
+
+
+def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarray] | None:
+    """For each dataset the patient of each item, int64, numbered across all of them; None without `data.group_by`.
+
+    Raises:
+        UsageError: an item names no patient.
+    """
+    if group_by is None or group_by == NONE:
+        return None
+    numbers: dict[str, int] = {}
+    return [
+        np.array([numbers.setdefault(name, len(numbers)) for name in _names(dataset, group_by)], dtype=np.int64)
+        for dataset in datasets
+    ]
+
+
+def shared(patients: Sequence[np.ndarray]) -> list[str]:
+    """A warning for each held-out part, after the training part, that has patients who are trained on."""
+    counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
+    return [
+        f"{count:,} of {total:,} {name} samples are of patients who have training samples too, so the {name} results "
+        "are too good"
+        for (count, total), name in zip(counts, ("test", "validation"), strict=False)
+        if count
+    ]
+
+
+def _names(dataset: Any, key: str) -> list[str]:
+    if isinstance(dataset, Subset) and not hasattr(dataset, key):
+        names = _names(dataset.dataset, key)
+        return [names[number] for number in dataset.indices]
+    if isinstance(dataset, ConcatDataset) and not hasattr(dataset, key):
+        return [name for one in dataset.datasets for name in _names(one, key)]
+
+    column = getattr(dataset, "fields", {}).get(key) if isinstance(getattr(dataset, "fields", None), Mapping) else None
+    column = getattr(dataset, key, None) if column is None else column
+    if column is None or not hasattr(column, "__len__") or isinstance(column, str):
+        column = [_of_item(dataset, number, key) for number in range(len(dataset))]
+    if len(column) != len(dataset):
+        raise DataError(f"data.group_by: your dataset has {len(dataset):,} items and {len(column):,} values of {key}")
+
+    values = [one.tolist() if isinstance(one, torch.Tensor | np.ndarray | np.generic) else one for one in column]
+    if any(value is None or value != value or value == "" for value in values):
+        raise DataError(f"data.group_by: some items of your dataset have no {key}; give each its patient")
+    return [str(value) for value in values]
+
+
+def _of_item(dataset: Any, number: int, key: str) -> Any:
+    item = user_code.call("dataset", dataset.__getitem__, number)
+    if isinstance(item, Mapping) and key in item:
+        return item[key]
+    if key in getattr(item, "_fields", ()):
+        return getattr(item, key)
+    raise DataError(
+        f"data.group_by: your dataset has no attribute {key!r}, and its item {number} no such key; add one of them"
+    )

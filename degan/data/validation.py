@@ -1,0 +1,71 @@
+"""The validation part, which every choice of a model reads: the data's own, or a share of the training part.
+
+The share is held out by patient, as the test part is (`degan.data.holdout`). A run's history records it, so a sample
+that has been trained on never becomes a validation sample, also after a resume with more data or a warm start.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import msgspec
+import numpy as np
+
+from degan.data import history
+from degan.data.base import Source
+from degan.data.data_set import DataSet
+from degan.data.history import History
+from degan.data.holdout import hold_out
+from degan.settings.schema.data import Data
+
+
+def with_part(whole: DataSet, data: Data) -> DataSet:
+    """The dataset with the validation part that `data.validation` asks for, unless it has one of its own."""
+    if whole.valid is not None or not data.validation or data.is_external:
+        return whole
+
+    train = whole.read("train")
+    earlier = history.of_run(data) or history.of_ancestor(data)
+    contents = _contents(whole.history, len(train))
+    is_valid = np.array(
+        hold_out(train.labels.tolist(), _groups(train), _earlier_parts(earlier, contents), share=data.validation)
+    )
+    if not is_valid.any():
+        cause = "the earlier run has trained on all samples" if earlier else "no class has a second patient"
+        warning = f"data.validation: nothing can be held out, because {cause}; this worker has no validation data"
+        return dataclasses.replace(whole, warnings=[*whole.warnings, warning])
+
+    record = whole.history
+    if record is not None:
+        held_out = {content for content, is_one in zip(contents, is_valid, strict=True) if is_one}
+        record = msgspec.structs.replace(
+            record, validation=sorted(held_out.union(earlier.validation if earlier else ()))
+        )
+    rest = train.subset(np.flatnonzero(~is_valid))
+    return dataclasses.replace(
+        whole,
+        read=lambda part: rest if part == "train" else whole.read(part),
+        valid=train.subset(np.flatnonzero(is_valid)),
+        parts=f"{whole.parts}; {data.validation:.0%} of the rest is held out for validation",
+        history=record,
+    )
+
+
+def _groups(train: Source) -> list[bytes]:
+    """The name of each sample's patient. The writers and users of LEAF and MovieLens are in every part."""
+    groups = range(len(train)) if train.groups is None or train.people is not None else train.groups.tolist()
+    return [b"validation %d" % group for group in groups]
+
+
+def _contents(record: History | None, count: int) -> list[str]:
+    """The digest of each training sample; the slices of an archive's volume share one. "" without a history."""
+    contents = [entry.content for entry in record.entries if not entry.is_test] if record else [""]
+    return [content for content in contents for _ in range(count // len(contents))]
+
+
+def _earlier_parts(earlier: History | None, contents: list[str]) -> list[bool | None]:
+    """Whether each sample was a validation sample; None for one that no run has used."""
+    if earlier is None:
+        return [None] * len(contents)
+    parts = dict.fromkeys(earlier.trained, False) | dict.fromkeys(earlier.validation, True)
+    return [parts.get(content) for content in contents]
