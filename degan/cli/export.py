@@ -7,17 +7,26 @@
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
 The file is read again, and its answers are compared with those of the network. Only then it has its name.
+Its metadata has `class_names` and `sample_shape` as JSON, and `scaling`, the rule by which the data's values were read.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from degan import user_code
 from degan.errors import UsageError
 from degan.settings.schema.models import OwnTask
+from degan.storage.runs import named_classes
+from degan.storage.runs.folder import DATA
+from degan.storage.runs.lines import read_object
 from degan.utils import console
+
+if TYPE_CHECKING:
+    from degan.storage.artifacts.saved import Saved
 
 KINDS = (".onnx", ".pt", ".safetensors")
 # The answers to so many random inputs are compared.
@@ -56,14 +65,15 @@ def _export(words: argparse.Namespace) -> int:
     from degan.storage.artifacts.saved import Saved
 
     saved = Saved.load(words.run, words.worker, words.best)
+    metadata = _metadata(saved, words.run)
     if isinstance(saved.settings.classifier, OwnTask) or not saved.sample_shape:
         told = f"worker {saved.worker} after step {saved.step} in {words.out}"
         if words.out.suffix == ".safetensors":
-            formats.write_tensors(saved.network, words.out)
+            formats.write_tensors(saved.network, words.out, metadata)
             print(told)
         else:
             called = as_called(saved)
-            difference = formats.write(called, called.inputs, words.out, is_relative=True)
+            difference = formats.write(called, called.inputs, words.out, is_relative=True, metadata=metadata)
             print(f"{told}, with the inputs {', '.join(called.inputs)}; its outputs match to within {difference:.1g}")
         return 0
 
@@ -76,6 +86,16 @@ def _export(words: argparse.Namespace) -> int:
     if saved.settings.conditional:
         inputs["labels"] = torch.arange(TRIED) % saved.classes
 
-    difference = formats.write(remove_corrections(saved.network), inputs, words.out)
+    difference = formats.write(remove_corrections(saved.network), inputs, words.out, metadata=metadata)
     print(f"worker {saved.worker} after step {saved.step} in {words.out}; its outputs match to within {difference:.1g}")
     return 0
+
+
+def _metadata(saved: Saved, run: Path) -> dict[str, str]:
+    """What the recipient of the file must know to use it, as far as the run records it."""
+    metadata = named_classes.as_metadata(saved.class_names)
+    if saved.sample_shape:
+        metadata["sample_shape"] = json.dumps(saved.sample_shape)
+        if scaling := read_object(run / f"w{saved.worker}" / DATA).get("values"):
+            metadata["scaling"] = str(scaling)
+    return metadata

@@ -66,6 +66,10 @@ class RawSource(Source):
         self._dataset, self._numbers = dataset, numbers
         self._collate = user_code.optional("collate_fn")
 
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        return ()
+
     def take(self, indices: Indices) -> Any:
         numbers = self._numbers[np.asarray(indices, np.int64)]
         if type(self._dataset) is TensorDataset and self._collate is None:

@@ -1,6 +1,6 @@
 """Checkpoints: one folder for each step, complete or absent, read without executing anything.
 
-    checkpoints/000500/model.safetensors      generator.*, discriminator.*, ema.*
+    checkpoints/000500/model.safetensors      generator.*, discriminator.*, ema.*; the class names as metadata
                        optimiser.safetensors  Adam's moments, random generators, the mode's arrays
                        manifest.json          step, counters, data position, cursors, sha256 of the files
     frozen-DIGEST.safetensors                 frozen parameters that the checkpoints leave out, where they are saved
@@ -32,6 +32,7 @@ from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import STORED_STUDY
 from degan.storage.artifacts.upgrade import upgrade
+from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_in
 from degan.training.names import CLASSIFIER
 from degan.utils.atomic import restore_earlier, whole_folder, write_whole
@@ -163,8 +164,10 @@ class Checkpoints:
             write_whole(path, lambda file: save_tensors(file, tensors))
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
-        for name, tensors in ((MODEL, checkpoint.model), (OPTIMISER, checkpoint.optimiser)):
-            save_tensors(folder / name, tensors)
+        # The weights may be passed on without their manifest.
+        named = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
+        for name, tensors, metadata in ((MODEL, checkpoint.model, named), (OPTIMISER, checkpoint.optimiser, None)):
+            save_tensors(folder / name, tensors, metadata)
             self._written(folder / name)
         manifest = {
             "format": FORMAT,

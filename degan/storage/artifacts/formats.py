@@ -1,6 +1,9 @@
 """A network as a file for other programs: ONNX, TorchScript, or its tensors alone.
 
 The file's answers are compared with those of the network. Only then the file has its name.
+
+Each format holds the metadata, texts by name: safetensors in its header, ONNX in `metadata_props`, and TorchScript as
+extra files.
 """
 
 from __future__ import annotations
@@ -10,7 +13,9 @@ import inspect
 import io
 import sys
 import warnings
+from collections.abc import Mapping
 from pathlib import Path
+from types import MappingProxyType
 
 import torch
 from safetensors.torch import load, save
@@ -24,10 +29,12 @@ LARGEST = 1e-5
 
 # The arguments of a network, by the names that they have in the file.
 Inputs = dict[str, torch.Tensor]
+Metadata = Mapping[str, str]
+NONE: Metadata = MappingProxyType({})
 
 
 @torch.no_grad()
-def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False) -> float:
+def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False, metadata: Metadata = NONE) -> float:
     """Write a network in the format of the ending of `out`; returns the largest difference of the answers to `inputs`.
 
     Args:
@@ -42,7 +49,7 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
 
     def write_and_compare(file: Path) -> None:
         nonlocal difference
-        difference = float((_written(network, inputs, file, out) - expected).abs().max())
+        difference = float((_written(network, inputs, file, out, metadata) - expected).abs().max())
         if not difference <= largest:
             raise UsageError(
                 f"{out} would differ from the network's outputs, by up to {difference:.2g}; try another format"
@@ -53,25 +60,27 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
     return difference
 
 
-def write_tensors(network: nn.Module, out: Path) -> None:
+def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NONE) -> None:
     """Write the tensors of a network whose inputs are unknown, as safetensors. Raises OSError."""
     out.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(out, _as_bytes(network))
+    write_whole(out, _as_bytes(network, metadata))
 
 
-def _as_bytes(network: nn.Module) -> bytes:
+def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
     # Copies, because layers may share a tensor.
-    return save({name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()})
+    tensors = {name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()}
+    # Hugging Face refuses a file whose metadata does not name its format.
+    return save(tensors, {"format": "pt", **metadata} if metadata else None)
 
 
-def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path) -> torch.Tensor:
+def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
     """Write the network to `file` in the format of `out`, and return the file's answers. Raises UsageError, OSError."""
     writer = {".onnx": _onnx, ".pt": _torchscript, ".safetensors": _tensors}[out.suffix]
     try:
         # Tracers warn of their own future, which does not help a person here.
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            return writer(network, inputs, file)
+            return writer(network, inputs, file, metadata)
     except (UsageError, OSError):
         raise
     except Exception as error:
@@ -83,7 +92,7 @@ def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path) -> torch
         raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {instead}") from None
 
 
-def _onnx(network: nn.Module, inputs: Inputs, file: Path) -> torch.Tensor:
+def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     try:
         import onnxruntime
         import onnxscript  # noqa: F401
@@ -98,32 +107,33 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path) -> torch.Tensor:
 
     shapes = tuple({0: torch.export.Dim.DYNAMIC} if tensor.dim() else {} for tensor in inputs.values())
     takes_any = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())
-    torch.onnx.export(
+    program = torch.onnx.export(
         network,
         tuple(inputs.values()),
-        str(file),
         input_names=list(inputs),
         output_names=["outputs"],
         dynamo=True,
         dynamic_shapes=(shapes,) if takes_any else shapes,
-        external_data=False,
         verbose=False,
     )
+    assert program is not None, "the exporter of dynamo returns its program"
+    program.model.metadata_props.update(metadata)
+    program.save(file, external_data=False)
     session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
     return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
 
 
-def _torchscript(network: nn.Module, inputs: Inputs, file: Path) -> torch.Tensor:
+def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     traced = torch.jit.trace(network, tuple(inputs.values()))
     # torch's own files tell no reason where they cannot be written.
     content = io.BytesIO()
-    torch.jit.save(traced, content)
+    torch.jit.save(traced, content, _extra_files=dict(metadata))
     file.write_bytes(content.getvalue())
     return torch.as_tensor(traced(*inputs.values()))
 
 
-def _tensors(network: nn.Module, inputs: Inputs, file: Path) -> torch.Tensor:
-    file.write_bytes(_as_bytes(network))
+def _tensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+    file.write_bytes(_as_bytes(network, metadata))
     again = copy.deepcopy(network)
     again.load_state_dict(load(file.read_bytes()))
     return torch.as_tensor(again(*inputs.values()))

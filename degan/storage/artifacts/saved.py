@@ -22,6 +22,7 @@ from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
 from degan.storage.artifacts.learner_state import below, load_tensors
+from degan.storage.runs import named_classes
 from degan.training.learner import State
 from degan.training.names import CLASSIFIER, MIXTURE
 from degan.training.random_generators import seeded
@@ -86,6 +87,7 @@ class Saved:
         sample_shape: of one sample, (C, H, W) or (2,); of ratings (users, films).
         classes: how many the network knows; 1 for a generator that is not conditional.
         data_digest, data_summary: of the data of the training; None in a checkpoint of an earlier version.
+        class_names: in label order; empty for a network without classes, and where the run does not record them.
     """
 
     settings: Experiment
@@ -96,6 +98,7 @@ class Saved:
     classes: int
     data_digest: str | None = None
     data_summary: str | None = None
+    class_names: tuple[str, ...] = ()
 
     @property
     def latent(self) -> int:
@@ -167,6 +170,7 @@ class Saved:
             classes,
             data_digest=values.get("data_digest"),
             data_summary=values.get("data_summary"),
+            class_names=named_classes.of_checkpoint(values, checkpoint.home),
         )
 
     @classmethod

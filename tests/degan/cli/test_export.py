@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import json
+import shutil
 import sys
+import zipfile
 
+import numpy as np
 import pytest
 import torch
+from safetensors import safe_open
 
+import degan.settings
 from degan.cli import export
 from degan.errors import UsageError
 from degan.storage.artifacts import formats
+from degan.storage.artifacts.saved import Saved
+from degan.storage.runs import named_classes
 from tests.golden.__main__ import FOLDERS
+from tests.golden.runs import live
 
 
 def refused(capsys, out) -> str:
@@ -41,7 +50,7 @@ def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys
 def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, capsys, tmp_path):
     out = tmp_path / "generator.safetensors"
     out.write_text("old")
-    monkeypatch.setattr(formats, "_tensors", lambda network, inputs, file: file.write_text("new") * torch.ones(1))
+    monkeypatch.setattr(formats, "_tensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1))
     assert "would differ from the network's outputs" in refused(capsys, out)
     assert out.read_text() == "old" and list(tmp_path.iterdir()) == [out]
 
@@ -62,11 +71,63 @@ def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
             return super().forward(latents)
 
     with pytest.raises(UsageError, match="replaces its parameters in forward; use a file that ends with .pt"):
-        formats._onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx")
+        formats._onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
 
 
 def test_layers_that_share_a_tensor_are_exported(tmp_path):
     network = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
     network[1].weight = network[0].weight
     latents = torch.ones(3, 2)
-    assert torch.equal(formats._tensors(network, {"latents": latents}, tmp_path / "x.safetensors"), network(latents))
+    assert torch.equal(
+        formats._tensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}), network(latents)
+    )
+
+
+@pytest.fixture(scope="module")
+def named(tmp_path_factory):
+    """A classifier of two classes that are not in sorted order."""
+    run = tmp_path_factory.mktemp("named") / "run"
+    images = np.random.default_rng(0).integers(0, 256, (40, 8, 8), dtype=np.uint8)
+    np.savez(run.with_name("data.npz"), images=images, labels=np.arange(40) % 2)
+    data = {"name": "folder", "root": str(run.with_name("data.npz")), "classes": ["ödem", "ill"], "batch_size": 4}
+    plain = {"name": "named", "peers": 1, "device": "cpu", "data": data, "mode": {"name": "local"}}
+    plain |= {"classifier": {"name": "logistic", "image_size": 8}, "run": {"steps": 1, "evaluate_every": 0}}
+    live(degan.settings.build(plain), run)
+    return run
+
+
+def metadata_of(file) -> dict[str, str]:
+    if file.suffix == ".onnx":
+        return pytest.importorskip("onnxruntime").InferenceSession(file).get_modelmeta().custom_metadata_map
+    if file.suffix == ".safetensors":
+        with safe_open(file, "pt") as tensors:
+            return tensors.metadata()
+    with zipfile.ZipFile(file) as archive:
+        return {
+            name.rpartition("/")[2]: archive.read(name).decode() for name in archive.namelist() if "/extra/" in name
+        }
+
+
+@pytest.mark.parametrize("ending", export.KINDS)
+def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
+    if ending == ".onnx":
+        pytest.importorskip("onnxruntime")
+    out = tmp_path / f"model{ending}"
+    assert export.main([str(named), "--out", str(out)]) == 0
+    found = metadata_of(out)
+    assert json.loads(found["class_names"]) == ["ödem", "ill"]
+    assert json.loads(found["sample_shape"]) == [1, 8, 8] and "255" in found["scaling"]
+
+
+def test_a_checkpoint_names_its_classes_without_its_run(named, tmp_path):
+    shutil.copy(named / "w0/checkpoints/000001/model.safetensors", tmp_path)
+    assert named_classes.of_weights(tmp_path / "model.safetensors") == ("ödem", "ill")
+    assert Saved.load(named, None).class_names == ("ödem", "ill")
+
+
+def test_a_stored_run_has_the_names_of_its_records(tmp_path):
+    (tmp_path / "w0").mkdir()
+    (tmp_path / "w0/data.json").write_text('{"classes": ["b", "a"]}')
+    assert named_classes.of_checkpoint({"classes": 2, "sample_shape": [2]}, tmp_path / "w0") == ("b", "a")
+    assert named_classes.of_checkpoint({"classes": 2, "sample_shape": []}, tmp_path / "w0") == ()
+    assert Saved.load(FOLDERS / "local", None).class_names == ()

@@ -1,0 +1,61 @@
+"""The class names of stored weights, in label order.
+
+A checkpoint has them among its values, and a `.safetensors` file in its metadata, as a JSON list. For checkpoints of
+earlier releases they come from the records of the run folder.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from safetensors import safe_open
+
+from degan.storage.runs.folder import DATA, SHARDS
+from degan.storage.runs.lines import read_object
+
+CLASS_NAMES = "class_names"
+
+
+def as_metadata(names: Sequence[str]) -> dict[str, str]:
+    """The entry of a file's metadata; none without names."""
+    return {CLASS_NAMES: json.dumps(list(names))} if names else {}
+
+
+def of_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
+    """The names of so many classes in the records of a run and of its worker; empty where these have none."""
+    for path in (home / DATA, run / SHARDS):
+        names = read_object(path).get("classes")
+        if isinstance(names, list) and len(names) == classes:
+            return tuple(map(str, names))
+    return ()
+
+
+def of_checkpoint(values: Mapping[str, Any], home: Path | None) -> tuple[str, ...]:
+    """The names of a checkpoint with these values in the worker's folder `home`; empty where they are unknown."""
+    if CLASS_NAMES in values:
+        return tuple(values[CLASS_NAMES])
+    # The records of a raw dataset name the groups of its split, which need not be the outputs of the model.
+    if home is None or not values.get("sample_shape"):
+        return ()
+    return of_records(home.parent, home, values.get("classes", 0))
+
+
+def of_weights(file: Path) -> tuple[str, ...]:
+    """The names of a `.safetensors` file, in a checkpoint or by itself; empty where they are unknown.
+
+    Raises:
+        OSError, safetensors.SafetensorError: the file cannot be read.
+    """
+    with safe_open(file, "numpy") as weights:
+        text = (weights.metadata() or {}).get(CLASS_NAMES)
+    if text is None:
+        return of_checkpoint(read_object(file.parent / "manifest.json").get("values", {}), file.parent.parent.parent)
+    try:
+        names = json.loads(text)
+    except ValueError:
+        # Another program has written the file, with a format of its own.
+        return ()
+    return tuple(map(str, names)) if isinstance(names, list) else ()
