@@ -66,6 +66,11 @@ class Source(ABC):
         return len(self.labels)
 
     @property
+    def class_names(self) -> tuple[str, ...]:
+        """What the labels that a network gets mean, in label order; empty where that is unknown."""
+        return self.classes
+
+    @property
     def is_image(self) -> bool:
         """Are the samples images (else points)?"""
         return len(self.sample_shape) == 3

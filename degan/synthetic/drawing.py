@@ -17,7 +17,8 @@ from degan.settings import Experiment
 from degan.storage.artifacts.class_names import portable
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.saved import Saved
-from degan.storage.runs.folder import DATA, SHARDS
+from degan.storage.runs import named_classes
+from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 
 # Latents, and their labels where the generator is conditional, to samples.
@@ -139,11 +140,7 @@ class Sampler:
 
 def _class_names(run: Path, home: Path, classes: int) -> tuple[str, ...]:
     """The names in the run's records, which need no data; the indices where it has none."""
-    for path in (home / DATA, run / SHARDS):
-        names = read_object(path).get("classes")
-        if isinstance(names, list) and len(names) == classes:
-            return tuple(shown(str(name)) for name in names)
-    return tuple(map(str, range(classes)))
+    return tuple(map(shown, named_classes.of_records(run, home, classes))) or tuple(map(str, range(classes)))
 
 
 def _integer(word: str) -> int | None:

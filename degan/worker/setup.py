@@ -38,6 +38,7 @@ from degan.settings.schema.models import AnyOwn, OwnModel
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN, SEATS, Checkpoint, named_data
 from degan.storage.artifacts.image_grids import is_drawable
+from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.training import build, initial_weights, keep_local
 from degan.training.device import pick_device
 from degan.training.flat import count
@@ -227,9 +228,10 @@ class Setup:
             **named_data(self.found),
             "mode": mode_values,
             "sample_shape": list(self.learner.sample_shape),
-            **({"classes": len(self.classes)} if self.settings.classifier or self.settings.conditional else {}),
             **values,
         }
+        if self.settings.classifier or self.settings.conditional:
+            more |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
         frozen, saved_once = learner_state.frozen_tensors(self.learner), {}
         if frozen and isinstance(self.learner, TaskLearner):
             more[FROZEN] = self.learner.frozen.digest(frozen)
