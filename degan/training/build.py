@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -16,7 +16,18 @@ from degan.training.task_learner import TaskLearner
 
 def on_cpu(settings: Experiment, source: Source) -> Learner:
     """The learner of the first worker, for a look at its sizes. Raises SettingsError: as `build`."""
-    return build(settings, source.sample_shape, len(source.classes), 0, torch.device("cpu"))
+    return of_source(settings, source, 0, torch.device("cpu"))
+
+
+def of_source(
+    settings: Experiment,
+    source: Source,
+    worker: int,
+    device: torch.device,
+    tell: Callable[[str], None] = lambda line: None,
+) -> Learner:
+    """As `build`, for the samples and the classes of this data."""
+    return build(settings, source.sample_shape, len(source.classes), worker, device, tell, source.class_names)
 
 
 def build(
@@ -26,6 +37,7 @@ def build(
     worker: int,
     device: torch.device,
     tell: Callable[[str], None] = lambda line: None,
+    class_names: Sequence[str] = (),
 ) -> Learner:
     """A GAN pair or the learner of a task, with the common initial weights of all workers.
 
@@ -36,6 +48,7 @@ def build(
         worker: this worker's number.
         device: the device of the computations.
         tell: called with a line about the weights of `init_from`.
+        class_names: by which those weights are matched with the classes.
 
     Raises:
         SettingsError: the networks do not fit the samples.
@@ -47,5 +60,5 @@ def build(
     else:
         learner = GanPair(settings, sample_shape, worker, device, classes)
     if settings.init_from:
-        tell(initial_weights.load(learner, settings, worker))
+        tell(initial_weights.load(learner, settings, worker, class_names))
     return learner

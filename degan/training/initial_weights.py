@@ -1,43 +1,55 @@
 """`init_from`: a new run starts with the weights of an earlier one, and with a new optimiser.
 
 All workers take the shared tensors from one checkpoint, so they start alike. Local tensors come from the earlier worker
-of the same number. A tensor of another shape, such as the head for other classes, keeps its new random values.
+of the same number. A tensor of another shape keeps its new random values.
+
+Classes are matched by name: each takes its own weights along, wherever it stood, and a new class keeps random ones.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from degan import user_code
+from degan.data import history
+from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.local import Local
+from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
+from degan.training.class_weights import class_axes, earlier_labels, matched
 from degan.training.keep_local import local_tensors
 from degan.training.learner import Learner, State
-from degan.training.names import AVERAGE
+from degan.training.names import AVERAGE, GENERATOR
 
 
-def load(learner: Learner, settings: Experiment, worker: int) -> str:
+def load(learner: Learner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
     """Give a new learner the weights of `settings.init_from`; returns a line that says which.
 
+    Args:
+        class_names: of the data, in label order; empty where they are unknown.
+
     Raises:
-        UsageError: there are no weights, or most of a network's do not fit.
+        UsageError: there are no weights, most of a network's do not fit, or its classes cannot be matched.
     """
     assert settings.init_from is not None
     file, own = locate(settings.init_from), locate(settings.init_from, worker)
     file = own if isinstance(settings.mode, Local) else file
     networks = learner.trained_modules
     first = next(iter(networks))
-    saved = _read(file, first)
+    saved, of_classes = _by_name(learner, settings, file, class_names)
     if own != file and settings.keep_local:
         local = local_tensors(settings.keep_local, networks)
         names = {f"{network}.{name}" for network, names in local.items() for name in names}
-        saved |= {name: tensor for name, tensor in _read(own, first).items() if name in names}
+        of_own, _ = _by_name(learner, settings, own, class_names)
+        saved |= {name: tensor for name, tensor in of_own.items() if name in names}
 
     fresh = []
     for network, module in learner.modules.items():
@@ -60,9 +72,73 @@ def load(learner: Learner, settings: Experiment, worker: int) -> str:
         fresh += [f"{network}.{name}" for name in unfit if network != AVERAGE]
 
     names_of_fresh = ", ".join(fresh[:4]) + (f" and {len(fresh) - 4} more" if fresh[4:] else "")
-    return f"initial weights: {file}" + (
-        f"; these do not fit, and are reinitialised: {names_of_fresh}" if fresh else ""
-    )
+    reinitialised = f"; these do not fit, and are reinitialised: {names_of_fresh}" if fresh else ""
+    return f"initial weights: {file}{of_classes}{reinitialised}"
+
+
+def _by_name(learner: Learner, settings: Experiment, file: Path, names: Sequence[str]) -> tuple[State, str]:
+    """The tensors of a file for classes of these names, and a clause on what has changed. Raises UsageError."""
+    first = next(iter(learner.trained_modules))
+    saved = _read(file, first)
+    before = named_classes.of_weights(file)
+    if not names or not (settings.classifier or settings.conditional) or tuple(names) == before:
+        return saved, ""
+
+    labels = earlier_labels(before, names)
+    present = {
+        f"{network}.{name}": tensor
+        for network, module in learner.modules.items()
+        for name, tensor in module.state_dict().items()
+    }
+    is_unnamed = labels.count(None) == len(labels) and (_are_numbers(before) or _are_numbers(names))
+    if is_unnamed or (axes := class_axes(learner, settings)) is None:
+        _check_by_position(settings, saved, present, before, names, labels)
+        return saved, ""
+
+    axes |= {AVERAGE + key.removeprefix(first): one for key, one in axes.items() if key.startswith(f"{first}.")}
+    for key in axes.keys() & saved.keys() & present.keys():
+        if (tensor := matched(saved.pop(key), present[key], axes[key], labels, len(before))) is not None:
+            saved[key] = tensor
+    new = [name for name, label in zip(names, labels, strict=True) if label is None]
+    return saved, "; classes are matched by name" + (f", and these start untrained: {few(new)}" if new else "")
+
+
+def _are_numbers(names: Sequence[str]) -> bool:
+    """Whether the names are just the labels."""
+    return all(name == str(label) for label, name in enumerate(names))
+
+
+def _check_by_position(
+    settings: Experiment,
+    saved: State,
+    present: State,
+    before: Sequence[str],
+    names: Sequence[str],
+    labels: Sequence[int | None],
+) -> None:
+    """Warn where each label keeps its weights under another name. Raises UsageError: a class has another label now."""
+    has_new_head = any(key in saved and saved[key].shape != one.shape for key, one in present.items())
+    was_unconditional = settings.conditional and any(key.startswith(GENERATOR) for key in present.keys() - saved.keys())
+    if was_unconditional or (has_new_head and len(before) != len(names)):
+        return
+    if not before and not _are_numbers(names):
+        user_code.warn(f"init_from: the weights do not name their classes; they are taken for {few(names)}, in order")
+
+    pairs = [
+        f"{name} from {old}"
+        for place, (old, name, label) in enumerate(zip(before, names, labels, strict=False))
+        if label != place
+    ]
+    has_moved = any(label not in (None, place) for place, label in enumerate(labels))
+    # A resumed run takes its weights from its own checkpoint.
+    if has_moved and history.first_release(settings.data) is None:
+        order = [*before, *(name for name, label in zip(names, labels, strict=True) if label is None)]
+        raise UsageError(
+            f"init_from: that run has the classes {few(before)}, and this one {few(names)}; degan cannot tell which "
+            f"weights of your network belong to a class, so keep their order: data.classes: [{few(order)}]"
+        )
+    if pairs:
+        user_code.warn(f"init_from: classes start with the weights of other classes ({few(pairs)})")
 
 
 def digest(learner: Learner) -> str:

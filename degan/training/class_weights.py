@@ -1,0 +1,114 @@
+"""The weights that belong to one class, so that a warm start can match classes by name.
+
+Nothing is inferred from a layer's name. A classifier's head is the layer whose rows, when permuted, permute the logits
+alike. A conditional GAN's class axes are those that grow when the pair is built for one more class.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from degan import models
+from degan.models.evaluating import evaluating
+from degan.settings.schema.experiment import Experiment
+from degan.training.learner import Learner
+from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR
+from degan.training.random_generators import seeded
+from degan.training.task import has_classes
+
+# By NETWORK.TENSOR, the axes that have one entry for each class.
+Axes = dict[str, tuple[int, ...]]
+
+
+def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | None]:
+    """For each class its label among the earlier classes, None for a new one; case counts only where it must."""
+    folded = [name.casefold() for name in before]
+
+    def label_of(name: str) -> int | None:
+        if name in before:
+            return before.index(name)
+        is_unique = folded.count(name.casefold()) == 1 and before[folded.index(name.casefold())] not in names
+        return folded.index(name.casefold()) if is_unique else None
+
+    return [label_of(name) for name in names]
+
+
+def class_axes(learner: Learner, settings: Experiment) -> Axes | None:
+    """The class axes of the trained networks; None where custom code hides them."""
+    networks = learner.trained_modules
+    with seeded(0, learner.device):
+        if settings.classifier is None:
+            return _of_pair(settings, networks, learner.sample_shape, learner.classes)
+        if not has_classes(settings, learner.sample_shape):
+            return None
+        samples = torch.randn(2, *learner.sample_shape, device=learner.device)
+        return _of_head(networks[CLASSIFIER], samples, learner.classes)
+
+
+def matched(
+    saved: torch.Tensor, fresh: torch.Tensor, axes: tuple[int, ...], labels: Sequence[int | None], classes_before: int
+) -> torch.Tensor | None:
+    """`fresh` with the entries of each known class from `saved`; None if they differ in more than their classes."""
+    if saved.shape != tuple(classes_before if axis in axes else size for axis, size in enumerate(fresh.shape)):
+        return None
+    index = torch.tensor([label or 0 for label in labels])
+    is_known, is_taken = torch.tensor([label is not None for label in labels]), torch.tensor(True)
+    for axis in axes:
+        saved = saved.index_select(axis, index)
+        is_taken = is_taken & is_known.reshape(-1, *[1] * (fresh.dim() - axis - 1))
+    return torch.where(is_taken, saved, fresh.cpu())
+
+
+def _of_pair(settings: Experiment, networks: dict[str, nn.Module], shape: tuple[int, ...], classes: int) -> Axes | None:
+    if any(vars(network).get("encoding") for network in networks.values()):
+        return None  # A custom network takes the labels itself.
+    axes = {}
+    for network, larger in zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes + 1), strict=True):
+        grown = larger.state_dict()
+        for name, tensor in networks[network].state_dict().items():
+            if found := tuple(axis for axis, size in enumerate(tensor.shape) if size != grown[name].shape[axis]):
+                axes[f"{network}.{name}"] = found
+    return axes
+
+
+@torch.no_grad()
+def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | None:
+    """The tensors of the last layers, as few as possible, whose rows are the classes."""
+    tensors = {
+        name: tensor
+        for name, tensor in network.state_dict().items()
+        if tensor.is_floating_point() and tensor.shape[:1] == (classes,)
+    }
+    by_layer: dict[str, list[str]] = {}
+    for name in tensors:
+        by_layer.setdefault(name.rpartition(".")[0], []).append(name)
+    layers = list(by_layer.values())[::-1]
+    # A normalisation may follow the head, and the head need not be registered last.
+    candidates = [sum(layers[:count], []) for count in range(1, len(layers) + 1)] + layers[1:]
+
+    kept = {name: tensor.clone() for name, tensor in tensors.items()}
+    # Random values, because a head may start at zero. A vector may be a variance.
+    drawn = {
+        name: torch.rand_like(one) if one.dim() == 1 else torch.randn_like(one) / math.sqrt(one[0].numel())
+        for name, one in tensors.items()
+    }
+
+    def logits_with(rolled: list[str]) -> torch.Tensor:
+        network.load_state_dict({name: one.roll(int(name in rolled), 0) for name, one in drawn.items()}, strict=False)
+        logits: torch.Tensor = network(samples)
+        return logits
+
+    try:
+        with evaluating(network):
+            plain = logits_with([])
+            for names in candidates:
+                found = logits_with(names)
+                if (found - plain.roll(1, 1)).abs().max() < 0.01 * (found - plain).abs().max():
+                    return {f"{CLASSIFIER}.{name}": (0,) for name in names}
+    finally:
+        network.load_state_dict(kept, strict=False)
+    return None
