@@ -29,6 +29,7 @@ vector with a name may also have integers or booleans, which arrive exactly, wha
 
 **Arrays** that you read are yours: change them or keep them. Arrays that you give are copied, so you may change them
 afterwards. This holds wherever the class is defined. `class Mine(OnAll, zero_copy=True)` gives up the copies for speed.
+A write into a `self.model` that you do not keep changes the networks: `self.model[part] = 0`, or `prune(self.model)`.
 """
 
 from __future__ import annotations
@@ -209,7 +210,7 @@ class _Driver(Protocol):
 
     @property
     def gan(self) -> Any: ...
-    def exchanging(self) -> AbstractContextManager[None]: ...
+    def exchanging(self, *vectors: object) -> AbstractContextManager[None]: ...
     def sample(self, live: list[int]) -> list[int]: ...
 
 
@@ -355,12 +356,12 @@ class OnAll(Algorithm):
 
     def combine(self, gradient: np.ndarray) -> np.ndarray:
         """The mean (or `reduce`) of our gradient and all that has come; each value counts exactly once."""
-        with self._driver.exchanging():
+        with self._driver.exchanging(gradient):
             return self._exchange.combine(gradient)
 
     def agree(self, model: np.ndarray) -> np.ndarray:
         """Our model, moved to what the workers agree on. Running statistics are averaged where a run saves or shows."""
-        with self._driver.exchanging():
+        with self._driver.exchanging(model):
             return self._exchange.agree(model)
 
 
@@ -390,7 +391,7 @@ class OnGraph(Algorithm):
             each: where each gets vectors of its own: called with each neighbour's number, and then with our own.
             vectors: by name, for all neighbours.
         """
-        with self._driver.exchanging():
+        with self._driver.exchanging(*vectors.values()):
             of_each = (lambda worker: packed(each(worker))) if callable(each) else each
             return self._exchange.exchange(of_each, packed(vectors))
 
@@ -403,7 +404,7 @@ class OnGraph(Algorithm):
         The workers need not become alike, so one that returns resumes with the networks and the state of its own
         checkpoint, however far the others are by now.
         """
-        with self._driver.exchanging():
+        with self._driver.exchanging(*vectors.values()):
             return self._exchange.offer(packed(vectors))
 
 

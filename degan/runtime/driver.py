@@ -131,6 +131,8 @@ class Driver:
     @functools.cached_property
     def gan(self) -> Gan:
         """As `Algorithm.gan`; that of a cell has its population as well. Raises ValueError: the run trains no GAN."""
+        self.training.writes.before_change()
+        self.training.writes.sees_changes = False
         if isinstance(self._settings.mode, Cellular):
             return Bench(self._settings, self.training, self.algorithm.worker)
         return Gan(self._settings, self.training)
@@ -189,7 +191,7 @@ class Driver:
     def answer(self, asked: Vectors) -> Vectors:
         """Call `OnRounds.answer`."""
         with self._calling():
-            return packed(self._as(OnRounds).answer(unpacked(asked)))
+            return packed(self.training.writes.unwatched(self._as(OnRounds).answer(unpacked(asked))))
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
         """Call `OnRounds.merge`."""
@@ -218,8 +220,9 @@ class Driver:
     # --- errors -------------------------------------------------------------------------------
 
     @contextmanager
-    def exchanging(self) -> Iterator[None]:
-        """Around an exchange of the algorithm: its failure, and every exchange after it, raises `InterruptedStep`."""
+    def exchanging(self, *vectors: object) -> Iterator[None]:
+        """Around an exchange of these vectors: its failure, and every exchange after it, raises `InterruptedStep`."""
+        self.training.writes.before_change(*vectors)
         if self._failure is None:
             try:
                 yield
@@ -256,6 +259,7 @@ class Driver:
             what = ": ".join(filter(None, [type(error).__name__, text]))
             raise UsageError(f"{place.file}, line {place.line}: {what}; in: {place.text}") from None
         finally:
+            self.training.writes.forget()
             if self._failure is not None:
                 raise self._failure
 

@@ -1,135 +1,154 @@
-"""Statements that write into `self.model` or `self.network(name)` in place.
+"""Writes into `self.model` or `self.network(name)` of an algorithm.
 
-Both give a copy, so `self.model[part] = x` would change an array that nobody can reach. `m = self.model; m[part] = x`
-does the same to an array, and must not change the networks. Only the source tells the two apart, so the statement that
-reads the vector is looked up there. If it is a write, the copy is loaded into the networks when the statement drops it.
-Python 3.10 gives an instruction no column, so the k-th load of a name in a line is matched with its k-th use there.
+Both give a copy. An author who keeps it (`m = self.model`) owns it, and may change it without changing the networks.
+A copy that is dropped in the statement that read it is nobody's, so whatever was written into it is meant for the
+networks: by an assignment to a slice, by numpy, by torch, or by the author's own function.
 
-| a write | example |
-| --- | --- |
-| an assignment to a subscript | `self.model[part] = x`, `self.network("generator")[:8] *= 2` |
-| an unused call with an output argument | `np.clip(self.model, -1, 1, out=self.model)`, `np.add(a, b, self.model)` |
-| a function or method of numpy that works in place | `np.copyto(self.model, x)`, `self.model[part].fill(0)` |
-| a method of torch that works in place | `torch.from_numpy(self.model).mul_(0.9)` |
+Such a copy is compared with the networks when it is dropped, and the values that differ are loaded. A copy that is
+kept, returned, or given to degan is never compared, so reading costs what it would without this module. The one
+exception is a copy that only feeds an expression, as in `self.model - before`, which costs one more pass.
 """
 
 from __future__ import annotations
 
-import ast
-import dis
-import functools
-import linecache
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
 from types import CodeType, FrameType
+from typing import NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from degan.user_code import PARSING
+# So many values are compared at once; the result stays in the cache.
+BLOCK_VALUES = 1 << 16
 
-# numpy's functions that change their first argument (`at` is that of a ufunc), and methods that change their array.
-FUNCTIONS = frozenset(
-    {"copyto", "put", "putmask", "place", "put_along_axis", "at", "shuffle", "fill_diagonal", "nan_to_num"}
-)
-METHODS = frozenset({"fill", "put", "sort", "partition"})
-# The functions whose result shares the memory of their first argument.
-VIEWS = frozenset({"from_numpy", "as_tensor", "asarray", "reshape", "ravel"})
-LOADS = "LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"
-# The expressions that have a code object of their own, but for their first iterable.
-COMPREHENSIONS = (ast.GeneratorExp, *((ast.ListComp, ast.SetComp, ast.DictComp) if sys.version_info < (3, 12) else ()))
+Result = TypeVar("Result")
 
 
-def written_back(values: np.ndarray, reader: FrameType, name: str, load: Callable[[np.ndarray], None]) -> np.ndarray:
-    """The values of an attribute for the statement in `reader`; if that writes into them, `load` gets the result."""
-    if not _is_written(reader.f_code, reader.f_code.co_filename, reader.f_lasti, name):
-        return values
-    # A slice of this array keeps it alive. A slice of a plain view would keep only `values` alive.
-    given = np.asarray(values.data)
-    weakref.finalize(given, load, values).atexit = False
-    return given
+class Place(NamedTuple):
+    """Where a call of a function has read a vector. It holds no frame, which would keep the call's variables alive."""
+
+    frame_id: int
+    code: CodeType
+    offset: int
+    line: int
+
+    def is_running(self) -> bool:
+        """Whether that call is still in the same statement; one of several lines ends on its first line."""
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and not (id(frame) == self.frame_id and frame.f_code is self.code):
+            frame = frame.f_back
+        return frame is not None and frame.f_lasti >= self.offset and (frame.f_lineno or 0) <= self.line
 
 
-@functools.cache
-def _is_written(code: CodeType, file: str, offset: int, name: str) -> bool:
-    """Whether the newest load of an attribute, in the line of this instruction, is the target of a write."""
-    if code.co_name.startswith("<") and code.co_name != "<module>":
-        return False  # A lambda or a comprehension has no statements.
-    lines = {at: line for start, end, line in code.co_lines() for at in range(start, end)}
-    loads = [one.offset for one in dis.get_instructions(code) if one.opname in LOADS and one.argval == name]
-    count = sum(at <= offset and lines[at] == lines[offset] for at in loads)
-    linecache.checkcache(file)
-    uses = _uses("".join(linecache.getlines(file)), name).get(lines[offset])
-    # The compiler repeats a line of a `finally`.
-    return bool(count and uses and uses[(count - 1) % len(uses)])
+class Vector(NamedTuple):
+    """A vector of the networks: `pieces` gives its values in order, perhaps without a copy, and `load` sets them."""
+
+    pieces: Callable[[], list[np.ndarray]]
+    load: Callable[[np.ndarray], None]
 
 
-@functools.lru_cache(maxsize=16)
-def _uses(source: str, name: str) -> dict[int | None, list[bool]]:
-    """By line, for each load of an attribute in the order of evaluation, whether a statement writes into it."""
-    try:
-        with PARSING:
-            tree = ast.parse(source)
-    except SyntaxError:
-        return {}
-    written = {one for node in ast.walk(tree) for target in _targets(node) for one in _viewed(target)}
-    updated = {node.target for node in ast.walk(tree) if isinstance(node, ast.AugAssign)}
-    found: dict[int | None, list[bool]] = {}
-    for node in _evaluated(tree):
-        if (
-            isinstance(node, ast.Attribute)
-            and node.attr == name
-            and (isinstance(node.ctx, ast.Load) or node in updated)
-        ):
-            found.setdefault(node.end_lineno, []).append(node in written)
-    return found
+@dataclass
+class Copy:
+    """A copy that the algorithm holds.
+
+    Attributes:
+        values: its memory.
+        given: the array over that memory which the algorithm has got.
+        original: the values at the reading; None while the networks still have them.
+    """
+
+    vector: Vector
+    values: np.ndarray
+    given: weakref.ref[np.ndarray]
+    original: np.ndarray | None
 
 
-def _evaluated(node: ast.AST) -> Iterator[ast.AST]:
-    """A node after its children, in the order of evaluation; without the insides of lambdas and comprehensions."""
-    children = list(ast.iter_child_nodes(node))
-    if isinstance(node, ast.Assign):
-        children = [node.value, *node.targets]
-    elif isinstance(node, ast.Lambda):
-        children = [node.args]
-    elif isinstance(node, COMPREHENSIONS):
-        children = [node.generators[0].iter]
-    for child in children:
-        yield from _evaluated(child)
-    yield node
+class Writes:
+    """The copies of one algorithm whose statement may not have ended yet.
+
+    Args:
+        log: is told once of each line that writes.
+
+    Attributes:
+        sees_changes: whether each change of the networks is announced by `before_change`.
+    """
+
+    def __init__(self, log: Callable[[str], None]):
+        self.sees_changes = True
+        self._log = log
+        self._copies: dict[Place, Copy] = {}
+        self._logged: set[tuple[CodeType, int]] = set()
+        self._spare: np.ndarray | None = None
+
+    def spare(self, size: int) -> np.ndarray | None:
+        """The memory of a dropped copy: numpy cannot compute in a watched one, and new pages are slow."""
+        spare, self._spare = self._spare, None
+        return spare if spare is not None and spare.size == size else None
+
+    def watched(self, values: np.ndarray, vector: Vector, reader: FrameType) -> np.ndarray:
+        """A new copy of a vector, as the array for the statement that runs in `reader`."""
+        place = Place(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
+        # A slice of this array keeps it alive, where that of a plain view would keep only `values` alive.
+        given = np.asarray(values.data)
+        # In a loop this replaces the copy of the turn before, which has outlived its statement.
+        watch = weakref.ref(given, lambda _: self._dropped(place))
+        self._copies[place] = Copy(vector, values, watch, None if self.sees_changes else values.copy())
+        return given
+
+    def before_change(self, *arguments: object) -> None:
+        """Note a call of the algorithm that may change the networks; the copies among its arguments are just values."""
+        if not self._copies:
+            return
+        arrays = [one for one in arguments if isinstance(one, np.ndarray)]
+        for place, copy in list(self._copies.items()):
+            if not place.is_running() or any(np.may_share_memory(copy.values, one) for one in arrays):
+                self._copies.pop(place, None)
+            elif copy.original is None:
+                copy.original = np.concatenate(copy.vector.pieces())
+
+    def unwatched(self, vectors: Result) -> Result:
+        """The result of a method, with each copy as the array that owns its memory; a pool takes no other back."""
+        if not self._copies or type(vectors) is not dict:
+            return vectors
+        owners = {id(copy.given()): copy.values for copy in list(self._copies.values())}
+        return cast(Result, {name: owners.get(id(one), one) for name, one in vectors.items()})
+
+    def forget(self) -> None:
+        """Note that the algorithm's method has returned."""
+        self._copies.clear()
+
+    def _dropped(self, place: Place) -> None:
+        copy = self._copies.pop(place, None)
+        if copy is None or not place.is_running():
+            return
+        if _is_same(copy.values, copy.vector.pieces() if copy.original is None else [copy.original]):
+            self._spare = copy.values
+            return
+
+        if copy.original is not None:
+            is_unwritten = _bits(copy.values) == _bits(copy.original)
+            np.copyto(copy.values, np.concatenate(copy.vector.pieces()), where=is_unwritten)
+        copy.vector.load(copy.values)
+        if (place.code, place.line) not in self._logged:
+            self._logged.add((place.code, place.line))
+            where = f"{Path(place.code.co_filename).name}, line {place.line}"
+            self._log(f"{where} writes into the networks; a function that is to leave them alone needs a .copy()")
 
 
-def _targets(node: ast.AST) -> Iterator[ast.expr]:
-    match node:
-        case ast.Subscript(value=target, ctx=ast.Store()):
-            yield target
-        case ast.Expr(value=ast.Call(func=function, args=arguments, keywords=keywords)):
-            name = _name_of(function)
-            yield from (keyword.value for keyword in keywords if keyword.arg in ("out", "dst"))
-            # Such as `torch.nn.init.zeros_` and `Tensor.mul_`.
-            is_of_torch = name.endswith("_") and not name.startswith("_") and isinstance(function, ast.Attribute)
-            owner = function.value if isinstance(function, ast.Attribute) else None
-            if name in FUNCTIONS or (is_of_torch and _name_of(owner) == "init"):
-                yield from arguments[:1]
-            if owner is not None and (name in METHODS or is_of_torch):
-                yield owner
-            if _name_of(owner) in ("np", "numpy"):
-                if isinstance(ufunc := vars(np).get(name), np.ufunc):
-                    yield from arguments[ufunc.nin :]
-                yield from arguments[3:4] if name == "clip" else ()
+def _bits(values: np.ndarray) -> np.ndarray:
+    """The values as integers, so that NaN equals itself."""
+    return values.view(np.int32)
 
 
-def _name_of(node: ast.expr | None) -> str:
-    return str(getattr(node, "attr", getattr(node, "id", "")))
-
-
-def _viewed(node: ast.expr) -> Iterator[ast.expr]:
-    """An expression and those that it may be a view of: `a.b()[c]`, `a.b()`, `a.b`, `a`."""
-    yield node
-    match node:
-        case ast.Tuple(elts=several):
-            yield from (one for inner in several for one in _viewed(inner))
-        case ast.Call(func=function, args=[first, *_]) if _name_of(function) in VIEWS:
-            yield from (*_viewed(function), *_viewed(first))
-        case ast.Subscript(value=inner) | ast.Attribute(value=inner) | ast.Call(func=inner):
-            yield from _viewed(inner)
+def _is_same(values: np.ndarray, pieces: list[np.ndarray]) -> bool:
+    start = 0
+    for piece in pieces:
+        mine, theirs = _bits(values[start : start + piece.size]), _bits(piece)
+        for first in range(0, piece.size, BLOCK_VALUES):
+            if (mine[first : first + BLOCK_VALUES] != theirs[first : first + BLOCK_VALUES]).any():
+                return False
+        start += piece.size
+    return True

@@ -18,7 +18,7 @@ import numpy as np
 
 from degan.algorithms import Correct, Layer
 from degan.data.base import Batch
-from degan.runtime.in_place_writes import written_back
+from degan.runtime.in_place_writes import Vector, Writes
 from degan.runtime.variances import Variances
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
@@ -61,6 +61,7 @@ class Training:
         is_loading: whether `load` and `load_model` change the networks; False while `start` runs again at a resume.
         loads: how often they have done so.
         variances: checks the running variances that were loaded.
+        writes: loads what the algorithm writes into its copies of the networks.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class Training:
         self.copies, self._allocate = True, allocate
         self.is_loading, self.loads = True, 0
         self.variances = Variances(mode, learner, log)
+        self.writes = Writes(log)
         self._next_batch: Callable[[], Batch] | None = None
         self.losses: dict[str, float] = {}
         self.noted: set[str] = set()
@@ -112,22 +114,30 @@ class Training:
 
     def allocate(self, size: int) -> np.ndarray:
         """Memory for a vector that the algorithm reads."""
+        if (spare := self.writes.spare(size)) is not None:
+            return spare
         return new(size) if self.copies else self._allocate(size)
 
     def model(self, reader: FrameType | None = None) -> np.ndarray:
         """As `Algorithm.model`, float32 (values,); `reader` is the author's frame, which may write into it."""
         if reader is not None:
-            return written_back(self.model(), reader, "model", self.load_model)
+            return self.writes.watched(self.model(), Vector(self._pieces, self.load_model), reader)
         if self.vectors is not None:
-            vectors, sizes = self.learner.state(self.vectors)[0], self.learner.sizes
-            return names.joined(vectors, self.allocate(names.size_of(sizes, self.vectors)))
-        weights, statistics = self.learner.parameters(self._whole), self.learner.statistics()
-        return np.concatenate([weights, statistics]) if statistics.size else weights.copy()
+            size = names.size_of(self.learner.sizes, self.vectors)
+            return np.concatenate([new(0), *self._pieces()], out=self.allocate(size))
+        weights, statistics = self._pieces()
+        return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
+
+    def _pieces(self) -> list[np.ndarray]:
+        """The values of `model`; the weights are no copy."""
+        if self.vectors is not None:
+            return [self.learner.view(name) for name in self.vectors]
+        return [self.learner.parameters(self._whole), self.learner.statistics()]
 
     def load_model(self, values: np.ndarray) -> None:
         """The inverse of `model`. Raises ValueError: the vector has another type or size."""
         check_vector(values)
-        if not self._begins_load():
+        if not self._begins_load(values):
             return
         if self.vectors is not None:
             vectors = names.split(_writable(values), self.learner.sizes, self.vectors)
@@ -172,16 +182,18 @@ class Training:
     def network(self, name: str, reader: FrameType | None = None) -> np.ndarray:
         """As `Algorithm.network`; `reader` as of `model`. Raises ValueError: there is no such network."""
         if reader is not None:
-            return written_back(self.network(name), reader, "network", functools.partial(self.load, name))
+            vector = Vector(lambda: list(map(self.learner.view, self._of(name))), functools.partial(self.load, name))
+            return self.writes.watched(self.network(name), vector, reader)
         return names.joined(self.learner.state(self._of(name))[0])
 
     def load(self, name: str, values: np.ndarray) -> None:
         """As `Algorithm.load`. Raises ValueError: there is no such network, or it has another type or size."""
         check_vector(values)
-        if self._begins_load():
+        if self._begins_load(values):
             self.learner.load(names.split(_writable(values), self.learner.sizes, self._of(name)), {})
 
-    def _begins_load(self) -> bool:
+    def _begins_load(self, values: np.ndarray) -> bool:
+        self.writes.before_change(values)
         if self.is_loading:
             self.loads += 1
             self.variances.note_load()
@@ -213,6 +225,7 @@ class Training:
         """As `Algorithm.train`; the losses are the means over the steps."""
         if self._next_batch is None:
             return 0
+        self.writes.before_change()
         sums: dict[str, float] = {}
         steps = 0
         for batch in self.data(self.steps) if self.time_s is None else self._data_for(self.time_s):
@@ -238,6 +251,7 @@ class Training:
         """As `Algorithm.gradient`; zeros without data, and where the gradient cannot be used."""
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
+        self.writes.before_change()
         if not same_batch:
             self._batch = self._next_batch()
         elif self._batch is None:
@@ -256,6 +270,7 @@ class Training:
     def apply(self, gradient: np.ndarray) -> None:
         """As `Algorithm.apply`. Zeros are no step, unless they are of this worker's own gradient."""
         check_vector(gradient)
+        self.writes.before_change(gradient)
         if self.guard.allows_together(gradient) and (self.is_fresh or _has_any(gradient)):
             self.learner.apply(self._whole, _writable(gradient))
             self.taken[self._whole] += 1

@@ -483,10 +483,14 @@ class Learner:
 
     def _read(self, name: str) -> np.ndarray:
         """A copy of a vector."""
+        return self.view(name) if name.endswith(f".{BUFFERS}") else self.view(name).copy()
+
+    def view(self, name: str) -> np.ndarray:
+        """A vector of `sizes`, only to be read; on the CPU mostly the learner's own memory."""
         network, _, part = name.partition(".")
         if part == BUFFERS:
             return to_numpy(self._flats[network].statistics())
-        return to_numpy(self._optimisers[network].read(part) if part else self._flats[network].values).copy()
+        return to_numpy(self._optimisers[network].read(part) if part else self._flats[network].values)
 
     def _write(self, name: str, values: torch.Tensor) -> None:
         """The inverse of `_read`."""

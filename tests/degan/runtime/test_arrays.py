@@ -62,21 +62,77 @@ def test_the_other_spellings_of_a_write_change_the_networks(one):
     assert one.model[:10].tolist() == [2, 3, 4, 5, 6, 7, 1, 1, 7, 1]
 
 
-def test_only_the_written_one_of_several_reads_in_a_line_is_loaded(one):
-    def doubled(vector):
-        vector *= 2
-        return vector[0]
+def doubled(vector):
+    vector *= 2
+    return vector
 
-    one.model[0] = doubled(one.model) + sum([doubled(one.model) for _ in one.model[:1]])
-    one.model[1] += max(map(lambda _: doubled(one.model), [0])) + sum(doubled(one.model) for _ in range(1))
-    one.model += doubled(one.model) * 0
-    try:
-        one.network(
-            "classifier",
-        )[2] = 3
-    finally:
-        one.model[3] = doubled(one.model)
-    assert one.model[:5].tolist() == [4, 17, 3, 8, 1]
+
+def test_a_helper_that_writes_into_the_model_changes_the_networks(one):
+    def prune(vector, algorithm):
+        kept = algorithm.model
+        vector[:2] = kept[:2] - 1
+
+    def both(first, second):
+        first[6], second[7] = 7, 8
+
+    prune(one.model, one)
+    doubled(one.network("classifier")[2:3])
+    assert all(doubled(one.model[3:4]).size for _ in range(2))
+    exec("one.model[4] = 5", {"one": one})
+    one.network(
+        "classifier",
+    )[5] = 6
+    both(one.model, one.model)
+    assert one.model[:9].tolist() == [0, 0, 2, 4, 5, 6, 7, 8, 1]
+
+
+def test_a_copy_that_is_kept_returned_or_given_to_degan_is_no_write(one):
+    def returned():
+        return doubled(one.model)
+
+    exec("def on_one_line(one): kept = one.model; kept[0] = 2", scope := {})
+    scope["on_one_line"](one)
+    returned().sum()
+    for _ in range(2):
+        kept = None
+        kept = doubled(one.model)
+    for _ in range(2):
+        kept = doubled(one.model)
+    del kept
+    one._driver.exchanging(doubled(one.model)[:3]).__enter__()
+    assert (one.model == 1).all()
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_statement_that_reads_and_then_trains_keeps_the_training(writes):
+    def trained(vector, algorithm):
+        algorithm.train()
+        if writes:
+            vector[0] = 7
+
+    plain, driver = (driver_of(experiment_of(Idle, more=BATCH_NORM)) for _ in range(2))
+    plain.begin(1, stream(0))
+    plain.algorithm.train()
+    expected = plain.algorithm.model
+    expected[0] = 7 if writes else expected[0]
+    driver.begin(1, stream(0))
+    trained(driver.algorithm.model, driver.algorithm)
+    assert np.array_equal(driver.algorithm.model, expected)
+
+
+def test_an_answer_owns_its_memory_so_that_the_pool_takes_it_back():
+    driver = driver_of(settings_of("fedavg"))
+    assert driver.answer({"model": driver.algorithm.model})["model"].base is None
+
+
+def test_a_write_is_logged_once_and_a_read_loads_nothing():
+    lines = []
+    driver = driver_of(experiment_of(Idle), lines.append)
+    algorithm = driver.algorithm
+    for _ in range(2):
+        algorithm.model[0] = np.nan
+    np.abs(algorithm.model * 2 - algorithm.model).max()
+    assert driver.training.loads == 1 and len(lines) == 1 and lines[0].startswith("test_arrays.py, line ")
 
 
 def test_a_copy_of_the_model_is_the_authors(one):
@@ -237,4 +293,4 @@ def test_a_negative_variance_of_a_peer_does_not_stop_a_built_in_algorithm():
     for step in (1, 2):
         driver.algorithm.model[driver.algorithm.trained.stop :] = -1
         driver.step(step, stream(0))
-    assert len(lines) == 1 and "running_var" in lines[0]
+    assert sum("running_var" in line for line in lines) == 1
