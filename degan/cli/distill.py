@@ -46,7 +46,7 @@ def _distill(words: argparse.Namespace) -> int:
     from degan.research.one_shot.stages import Stages
     from degan.settings.loading import FILE
     from degan.settings.schema.modes.one_shot import OneShot
-    from degan.training.build import build
+    from degan.training.build import of_source
     from degan.training.device import pick_device
 
     run = words.run
@@ -70,7 +70,7 @@ def _distill(words: argparse.Namespace) -> int:
         def show(line: str, worker: int = worker) -> None:
             print(f"w{worker} {line}", flush=True)
 
-        learner = build(settings, source.sample_shape, len(source.classes), worker, device)
+        learner = of_source(settings, source, worker, device)
         shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)
         Stages.of_worker(settings, run / f"w{worker}", learner, shard, evaluator, show, show).run(words.stage)
     return 0

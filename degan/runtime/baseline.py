@@ -105,7 +105,7 @@ class Judge:
             return self._none("it has trained on no batch, so there is no training alone to compare with")
         learner = TaskLearner(self.settings, evaluator.sample_shape, evaluator.classes, device)
         if self.settings.init_from:
-            initial_weights.load(learner, self.settings, self.worker)
+            initial_weights.load(learner, self.settings, self.worker, self.shard.source.class_names)
 
         if isinstance(self.settings.mode, OneShot):
             # The worker's own classifier is a teacher, which has trained alone.

@@ -93,6 +93,9 @@ class StandIn(Learner):
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
         return {name: np.full(self.sizes[name], CONSTANT) for name in names or self.sizes}, {}
 
+    def view(self, name: str) -> np.ndarray:
+        return np.full(self.sizes[name], CONSTANT)
+
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
         pass
 

@@ -144,14 +144,14 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
         log.show(f"data: warning: {held_out.ONE_SHARD}")
     capacity.check(settings, settings.workers, check_fit(settings, data.source))
     if settings.init_from:
-        build.build(settings, data.source.sample_shape, len(data.source.classes), 0, torch.device("cpu"), log.show)
+        build.of_source(settings, data.source, 0, torch.device("cpu"), log.show)
     return sites
 
 
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     """Try the user's functions on the first worker's device, as a worker does that is no fork."""
     device = pick_device(settings.device, 0)
-    learner = build.build(settings, source.sample_shape, len(source.classes), 0, device)
+    learner = build.of_source(settings, source, 0, device)
     shard = Shard(source, np.arange(len(source)), settings.seed, 0, settings.data.batch_size)
     check_task(learner, shard, evaluator_of(settings, None, device, source))
 

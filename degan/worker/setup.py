@@ -158,7 +158,7 @@ class Setup:
                 "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size
             )
         log.info("starting: building the networks")
-        learner = build.build(settings, source.sample_shape, len(source.classes), worker, device, log.info)
+        learner = build.of_source(settings, source, worker, device, log.info)
         with seeded(settings.seed) if in_turn else contextlib.nullcontext():
             learner.adapt_to(shard)
         learner.samples = len(shard)

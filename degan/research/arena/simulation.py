@@ -124,7 +124,7 @@ class Simulator:
             check_task(simulated.learner, simulated.workers[0].shard, self._evaluator)
 
         def another_learner() -> Learner:
-            return build.build(settings, self._source.sample_shape, len(self._source.classes), 0, self.device)
+            return build.of_source(settings, self._source, 0, self.device)
 
         scorer = Scorer(simulated, self._evaluator, self._measured, another_learner)
         simulated.look = scorer.look

@@ -103,7 +103,7 @@ class Evidence:
 
     def new_learner(self) -> Learner:
         """A learner of the run, with its first weights."""
-        return build.build(self.settings, self.train.sample_shape, len(self.train.classes), 0, torch.device("cpu"))
+        return build.of_source(self.settings, self.train, 0, torch.device("cpu"))
 
     def random(self, *purpose: str | int) -> np.random.Generator:
         """A random generator for one purpose."""

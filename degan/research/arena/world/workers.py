@@ -146,7 +146,7 @@ class World:
         self.look: Callable[[Worker, int], None] = lambda worker, step: None
         self.left_out: list[Counter[str]] = []
         device = pick_device(settings.device, 0)
-        self.learner = build.build(settings, source.sample_shape, len(source.classes), 0, device)
+        self.learner = build.of_source(settings, source, 0, device)
         self.settings = as_run(settings, self.learner)
         self._custom = CustomState(files, self.learner.modules.values())
         with self._custom.untouched():
