@@ -8,7 +8,7 @@ COPY degan /opt/degan/degan
 COPY examples /opt/degan/examples
 COPY launch /opt/degan/launch
 COPY peers /opt/degan/peers
-RUN pip install --no-cache-dir /opt/degan
+RUN pip install --no-cache-dir '/opt/degan[medical]'
 ENV PYTHONUNBUFFERED=1 HOME=/tmp USER=site
 WORKDIR /site
 ENTRYPOINT ["degan", "join"]
