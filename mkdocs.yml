@@ -40,6 +40,7 @@ nav:
   - Guides:
       - Data and models:
           - Data: data.md
+          - Medical images: medical.md
           - Training a GAN: gans.md
           - Unequal data: together.md
           - Classifiers: classifiers.md

@@ -31,6 +31,8 @@ GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
 WIDE = (INTEGERS, FLOATS)
 # Wide values whose file says what is black and white.
 OWN_RANGE = "DICOM values"
+# Those of them that are Hounsfield units. A dataset has one scale for all of them.
+CT = "CT"
 RULE_OF_8_BITS = "8 bits, 0 to 255 becomes -1 to 1"
 _RANGES = {
     INTEGERS: ((0.0, 1.0), (0.0, 255.0), (0.0, 4095.0), (0.0, 65535.0)),
@@ -132,13 +134,16 @@ def decode(path: Path, sample_shape: tuple[int, ...], scales: dict[str, Scale]) 
         return pixels_of(upright(opened), channels, scales, size)
 
 
-def pixels_of(image: Image.Image, channels: int, scales: dict[str, Scale], size: int | None = None) -> np.ndarray:
+def pixels_of(
+    image: Image.Image, channels: int, scales: dict[str, Scale], size: int | None = None, aspect: float = 1.0
+) -> np.ndarray:
     """An upright picture of any mode as uint8 `(C, height, width)`, on white where it is transparent.
 
     Args:
         channels: 1 for a data set that is grey, else 3.
         scales: for the kinds of wide values that the data set has.
         size: the side of the resulting square, in pixels; None for the whole picture at its own size.
+        aspect: height by width of a pixel; the resulting square is one in millimetres.
 
     Raises:
         Exception: of any kind, as Pillow's decoders do.
@@ -147,7 +152,12 @@ def pixels_of(image: Image.Image, channels: int, scales: dict[str, Scale], size:
     if kind in scales:
         image = Image.fromarray(scales[kind].apply(np.asarray(image)))
     image = _flat(image, "L" if channels == 1 else "RGB")
-    if size is not None:
+    if size is not None and aspect != 1:
+        width, height = min(image.width, image.height * aspect), min(image.height, image.width / aspect)
+        left, top = (image.width - width) / 2, (image.height - height) / 2
+        box = left, top, image.width - left, image.height - top
+        image = image.resize((size, size), Image.Resampling.LANCZOS, box)
+    elif size is not None:
         image = ImageOps.fit(image, (size, size), method=Image.Resampling.LANCZOS)
     pixels = np.asarray(image, dtype=np.uint8)
     return pixels[None] if channels == 1 else pixels.transpose(2, 0, 1)

@@ -6,6 +6,7 @@ not that of its format, as in a file that was cut off.
 
 The facts are kept in `$DEGAN_CACHE` (else `~/.cache/degan`) under path, size, inode and times of change, so the next
 start opens new and changed files only. One process looks while the others on its machine wait, and then read the cache.
+Each way of reading a folder (`degan.data.folder.reading`) has a cache of its own.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 import numpy as np
@@ -27,6 +28,7 @@ from PIL import Image
 
 from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, nifti
+from degan.data.folder.reading import ACQUIRED, Reading
 from degan.data.folder.tree import DICOM, NIFTI, PILLOW, File
 from degan.data.names import reason_of, shown
 from degan.data.pixels import WIDE, kind_of
@@ -36,7 +38,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 4  # of the facts below; raise the number when they change
+VERSION = 5  # of the facts below; raise the number when they change
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -65,12 +67,13 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
         marks: of the file that was looked at.
         digest: of samples of its bytes (`sampled`), 16 hexadecimal digits.
         kind: of its values (`degan.data.pixels.kind_of`).
-        size: (width, height) as stored.
+        size: (width, height) as stored; of DICOM and NIfTI as shown.
         is_animation: has more than one picture.
         values: None where the picture was not decoded.
         frames: how many frames or slices it has; 0 for a DICOM file that is no image.
         blank: the slices that have one value everywhere.
         identifiers, window, has_text: of a DICOM file, as in `degan.data.folder.dicom.Header`.
+        image_type, planes, is_revised: the same, of a NIfTI file too.
     """
 
     marks: tuple[int, ...]
@@ -84,6 +87,14 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
     identifiers: tuple[str, ...] = ()
     window: tuple[float, float] | None = None
     has_text: bool = False
+    image_type: str = ACQUIRED
+    planes: tuple[str, ...] = ()
+    is_revised: bool = False
+
+
+class _Request(NamedTuple):
+    reading: Reading
+    must_decode: bool
 
 
 # By the normal path.
@@ -97,9 +108,9 @@ class Checker:
         files: all pictures of the folder; the cache keeps their facts.
     """
 
-    def __init__(self, root: Path, files: Sequence[File]) -> None:
-        self._root, self._files = root, files
-        self._cache = _cache_file(root)
+    def __init__(self, root: Path, files: Sequence[File], reading: Reading) -> None:
+        self._root, self._files, self._reading = root, files, reading
+        self._cache = _cache_file(root, reading)
         self._known = _read(self._cache)
 
     def check(self, files: Sequence[File], test: Sequence[File] = ()) -> dict[File, Facts]:
@@ -114,7 +125,7 @@ class Checker:
                 # Another process may have looked meanwhile.
                 cached = _read(self._cache)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
-                errors = _look_at_all(self._root, _new(new, tested, known), tested, known)
+                errors = _look_at_all(self._root, _new(new, tested, known), tested, known, self._reading)
                 _write(self._cache, self._files, known)
             if errors:
                 raise _refusal(self._root, errors, len(files))
@@ -169,7 +180,9 @@ def _new(files: Sequence[File], tested: set[bytes], known: _Known) -> list[File]
     return [file for file in files if not is_known(file, known.get(file.key))]
 
 
-def _look_at_all(root: Path, files: list[File], tested: set[bytes], known: _Known) -> list[tuple[File, Exception]]:
+def _look_at_all(
+    root: Path, files: list[File], tested: set[bytes], known: _Known, reading: Reading
+) -> list[tuple[File, Exception]]:
     """Add the facts of the files to `known`; returns those that cannot be read with their errors, sorted."""
     if files:
         log.info("checking %s images in %s", f"{len(files):,}", shown(root))
@@ -178,7 +191,7 @@ def _look_at_all(root: Path, files: list[File], tested: set[bytes], known: _Know
     def look(some: list[File]) -> None:
         for file in some:
             try:
-                known[file.key] = _look_at(root / file.path, file, file.key in tested)
+                known[file.key] = _look_at(root / file.path, file, _Request(reading, file.key in tested))
             except Exception as error:  # The decoders raise many kinds.
                 # A traceback would keep the pixels.
                 errors.append((file, error.with_traceback(None)))
@@ -190,16 +203,17 @@ def _look_at_all(root: Path, files: list[File], tested: set[bytes], known: _Know
     return sorted(errors, key=lambda each: each[0].key)
 
 
-def _look_at(path: Path, file: File, must_decode: bool) -> Facts:
+def _look_at(path: Path, file: File, request: _Request) -> Facts:
+    reading, must_decode = request
     with open(path, "rb") as stream:
         digest, content = sampled(stream)
         if not content:
             raise ValueError("the file is empty")
         stream.seek(0)
         if file.reader == DICOM:
-            return _look_at_dicom(stream, file, digest, must_decode)
+            return _look_at_dicom(stream, file, digest, must_decode, reading)
         if file.reader == NIFTI:
-            return _look_at_nifti(path, file, digest)
+            return _look_at_nifti(path, file, digest, reading)
         with Image.open(stream) as image:
             kind, size = kind_of(image.mode), image.size
             is_animation = image.format in _ANIMATIONS and bool(getattr(image, "is_animated", False))
@@ -209,11 +223,12 @@ def _look_at(path: Path, file: File, must_decode: bool) -> Facts:
     return Facts(file.marks, digest, kind, size, is_animation, values)
 
 
-def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool) -> Facts:
-    header, values = dicom.header(stream), None
+def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, reading: Reading) -> Facts:
+    header, values = dicom.header(stream, reading), None
     if header.frames and (must_decode or not header.is_complete or header.kind in WIDE):
         stream.seek(0)
-        extrema = np.array([(frame.min(), frame.max()) for frame in dicom.values(stream)], dtype=np.float64)
+        frames = dicom.values(stream, reading)
+        extrema = np.array([(frame.min(), frame.max()) for frame in frames], dtype=np.float64)
         if not np.isfinite(extrema).all():
             raise ValueError("it has values that are not finite (NaN or infinity)")
         if len(extrema) < header.frames:
@@ -221,15 +236,23 @@ def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool)
         values = Values(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
     facts = Facts(file.marks, digest, header.kind, header.size, False, values, header.frames)
     return msgspec.structs.replace(
-        facts, identifiers=header.identifiers, window=header.window, has_text=header.has_text
+        facts,
+        identifiers=header.identifiers,
+        window=header.window,
+        has_text=header.has_text,
+        image_type=header.image_type,
+        planes=header.planes,
+        is_revised=header.is_revised,
     )
 
 
-def _look_at_nifti(path: Path, file: File, digest: str) -> Facts:
-    slices, kind, is_series = nifti.read(path)
+def _look_at_nifti(path: Path, file: File, digest: str, reading: Reading) -> Facts:
+    slices, kind, is_series, view, image_type, is_revised = nifti.read(path, reading)
     blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
     values = Values(float(slices.min()), float(slices.max()), len(blank) == len(slices))
-    return Facts(file.marks, digest, kind, (slices.shape[2], slices.shape[1]), is_series, values, len(slices), blank)
+    size, planes = view.size(slices.shape[2], slices.shape[1]), (view.plane,) if view.plane else ()
+    facts = Facts(file.marks, digest, kind, size, is_series, values, len(slices), blank)
+    return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised)
 
 
 def _decoded(image: Image.Image) -> Values:
@@ -267,9 +290,10 @@ def _reason(error: Exception) -> str:
 # --- the cache ----------------------------------------------------------------------------------
 
 
-def _cache_file(root: Path) -> Path | None:
+def _cache_file(root: Path, reading: Reading) -> Path | None:
     """The file with the facts of a folder; None where there is no cache."""
-    name = hashlib.sha256(f"{VERSION}:{PIL.__version__}:".encode() + os.fsencode(root.resolve())).hexdigest()[:32]
+    rules = f"{VERSION}:{PIL.__version__}:{reading.version}:{reading.plane}:"
+    name = hashlib.sha256(rules.encode() + os.fsencode(root.resolve())).hexdigest()[:32]
     try:
         return cache_folder("pictures") / f"{name}.msgpack"
     except CacheError as error:

@@ -3,11 +3,13 @@
 Grey values are rescaled by the modality LUT. The first of these then says what is black and what is white:
 
 1. `data.window`, unless the file has 8 bits,
-2. the file's own window, or its VOI LUT,
-3. for CT the range of Hounsfield units, else the range of the stored bits if they are fewer than 16,
-4. the rule of `degan.data.pixels` over the whole dataset.
+2. for CT the dataset's one range (`degan.data.folder.medical.ct_scale`),
+3. the file's own window, or its VOI LUT,
+4. the range of the stored bits if they are fewer than 16,
+5. the rule of `degan.data.pixels` over the whole dataset.
 
-MONOCHROME1 is inverted afterwards. Of the header only hashes of three identifiers are kept, for the hold-out.
+MONOCHROME1 is inverted afterwards, and a cross-section is turned (`geometry`). Of the fields that identify a patient
+only hashes of three identifiers are kept, for the hold-out.
 """
 
 from __future__ import annotations
@@ -22,9 +24,12 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from degan.data.extras import library
+from degan.data.folder import dicom_jpeg
+from degan.data.folder.geometry import View, view_of
+from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, SCREEN, SECTION, Reading
 from degan.data.history import hashed
 from degan.data.names import normal
-from degan.data.pixels import COLOUR, FLOATS, GREY, HOUNSFIELD, INTEGERS, OWN_RANGE, Scale
+from degan.data.pixels import COLOUR, CT, FLOATS, GREY, HOUNSFIELD, INTEGERS, OWN_RANGE, Scale
 
 SUFFIXES = (".dcm", ".dicom", ".dic", ".ima")
 # What `data.group_by` may name.
@@ -33,6 +38,16 @@ IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
 _PIXELS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 # These have pixels, but show no patient.
 _DERIVED = ("SEG", "RTDOSE")
+# SOP classes, each with those below it: of segmentations and dose maps, and of secondary captures.
+_DERIVED_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.", "1.2.840.10008.5.1.4.1.1.481.2.")
+_CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
+# Values of ImageType. The standard defines LOCALIZER; the others are manufacturers' terms.
+_IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREEN, "DOSE_INFO": SCREEN}
+_OF_SECTIONS = ("CT", "MR", "PT")
+# Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
+_NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
+# Each gives the height of a pixel, then its width.
+_SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
 
 
 class Header(NamedTuple):
@@ -40,12 +55,15 @@ class Header(NamedTuple):
 
     Attributes:
         kind: of the values (`degan.data.pixels`).
-        size: (width, height).
+        size: (width, height), as the first frame is shown.
         frames: how many; 0 for a file that is no image, such as a report or a segmentation.
         identifiers: a hash of each of `IDENTIFIERS`; "" where the file has none.
-        window: (lowest, highest) by which a CT image is shown without `data.window`; else None.
+        window: (lowest, highest) by which a CT image asks to be shown; else None.
         is_complete: whether the length of the file proves that all pixels are there.
         has_text: whether the header says that text is burned into the pixels.
+        image_type: as in `degan.data.folder.reading`.
+        planes: those of its frames, each once; empty where the file states no orientation.
+        is_revised: whether the first rules may give other pixels.
     """
 
     kind: str
@@ -55,6 +73,9 @@ class Header(NamedTuple):
     window: tuple[float, float] | None = None
     is_complete: bool = True
     has_text: bool = False
+    image_type: str = ACQUIRED
+    planes: tuple[str, ...] = ()
+    is_revised: bool = False
 
 
 def begins_like(start: bytes) -> bool:
@@ -62,17 +83,21 @@ def begins_like(start: bytes) -> bool:
     return start[128:132] == b"DICM" or (start[:2] == b"\x08\x00" and start[3:4] == b"\0" and start[2] <= 0x16)
 
 
-def header(stream: BinaryIO) -> Header:
+def header(stream: BinaryIO, reading: Reading) -> Header:
     """Read the header of a file. Raises Exception: of any kind, as pydicom does."""
     dataset = _dataset(stream, defer_size=256)
     name = next((name for name in _PIXELS if name in dataset), None)
+    of_file = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
     if name is None:
-        of_file = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
         if of_file is None:
             raise ValueError("it is not a DICOM file")
         if "Image Storage" in of_file.name:
             raise ValueError("it has no pixel data; was it cut off?")
-    if name is None or dataset.get("Modality") in _DERIVED:
+    sop_class = f"{dataset.get('SOPClassUID') or of_file}."
+    is_derived = dataset.get("Modality") in _DERIVED or (
+        sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
+    )
+    if name is None or is_derived:
         return Header(GREY, (0, 0), 0)
 
     if not dataset.get("Rows") or not dataset.get("Columns"):
@@ -84,11 +109,26 @@ def header(stream: BinaryIO) -> Header:
         needed = size[0] * size[1] * frames * int(dataset.get("SamplesPerPixel") or 1) * dataset.BitsAllocated // 8
         is_complete = needed <= min(element.length, stream.seek(0, 2) - element.value_tell)
 
-    kind = _kind(dataset)
-    scale = _own_scale(dataset, 0) if kind == OWN_RANGE and dataset.get("Modality") == "CT" else None
+    scale = _own_scale(dataset, 0) if _is_ct(dataset) else None
     identifiers = tuple(identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
-    has_text = dataset.get("BurnedInAnnotation") == "YES"
-    return Header(kind, size, frames, identifiers, (scale.low, scale.high) if scale else None, is_complete, has_text)
+    # Only an enhanced file describes its frames one by one.
+    described = range(max(1, min(frames, len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))))
+    views = [_view(dataset, number, reading) for number in described]
+    is_remapped = bool(dataset.get("VOILUTSequence")) or (
+        scale is not None and any(_has_other_window(dataset, number, scale) for number in described)
+    )
+    return Header(
+        kind=_kind(dataset),
+        size=views[0].size(*size),
+        frames=frames,
+        identifiers=identifiers,
+        window=(scale.low, scale.high) if scale else None,
+        is_complete=is_complete,
+        has_text=dataset.get("BurnedInAnnotation") == "YES",
+        image_type=_image_type(dataset, sop_class),
+        planes=tuple(sorted({view.plane for view in views} - {""})),
+        is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
+    )
 
 
 def identifier(value: str) -> str:
@@ -101,23 +141,26 @@ def family_name(path: Path) -> str:
     return str(_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
 
 
-def values(source: Path | BinaryIO) -> Iterator[np.ndarray]:
+def values(source: Path | BinaryIO, reading: Reading) -> Iterator[np.ndarray]:
     """The frames as they are measured: rescaled if the dataset decides on their range, else as `images` gives them."""
     dataset = _dataset(source)
     is_shared = _kind(dataset) in (INTEGERS, FLOATS)
     for number, frame in enumerate(_frames(dataset)):
-        yield _rescaled(dataset, number, frame) if is_shared else _image(dataset, number, frame, {})
+        yield _rescaled(dataset, number, frame) if is_shared else _image(dataset, number, frame, {}, reading)
 
 
-def images(path: Path, scales: dict[str, Scale], numbers: list[int]) -> Iterator[np.ndarray]:
-    """These frames as uint8 (height, width) or (height, width, 3). Raises as `header`.
+def images(
+    path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
+) -> Iterator[tuple[np.ndarray, float]]:
+    """These frames as uint8 (height, width) or (height, width, 3), each with its pixels' aspect. Raises as `header`.
 
     Args:
-        scales: for the kinds of wide values; one for `OWN_RANGE` replaces the files' own.
+        scales: for the kinds of wide values; one for `CT` or `OWN_RANGE` replaces the files' own.
     """
     dataset = _dataset(path)
     for number, frame in zip(numbers, _frames(dataset, numbers), strict=True):
-        yield _image(dataset, number, frame, scales)
+        view = _view(dataset, number, reading)
+        yield np.ascontiguousarray(view.apply(_image(dataset, number, frame, scales, reading))), view.aspect
 
 
 @functools.cache
@@ -142,8 +185,66 @@ def _dataset(source: Path | BinaryIO, defer_size: int | None = None) -> Any:
 
 
 def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarray]:
-    frames: Iterator[np.ndarray] = _pydicom().pixels.iter_pixels(dataset, indices=numbers)
+    pixels, syntax = _pydicom().pixels, dataset.file_meta.TransferSyntaxUID
+    if _needs_plugin(syntax):
+        decoder = pixels.decoders.base.Decoder(syntax)
+        decoder.add_plugin("imagecodecs", (dicom_jpeg.__name__, dicom_jpeg.decode_frame.__name__))
+        return (frame for frame, _ in decoder.iter_array(dataset, indices=numbers, **pixels.as_pixel_options(dataset)))
+    frames: Iterator[np.ndarray] = pixels.iter_pixels(dataset, indices=numbers)
     return frames
+
+
+def _needs_plugin(syntax: str) -> bool:
+    """Whether `dicom_jpeg` decodes such files. Raises DataError: nothing does.
+
+    pylibjpeg comes first where it is installed: decoders round lossy JPEG differently, and stored runs have used it.
+    """
+    if syntax not in dicom_jpeg.DECODER_DEPENDENCIES:
+        return False
+    installed = _pydicom().pixels.get_decoder(syntax).available_plugins
+    if not installed:
+        dicom_jpeg.codecs()
+    return "pylibjpeg" not in installed and dicom_jpeg.is_available(syntax)
+
+
+def _image_type(dataset: Any, sop_class: str) -> str:
+    stated = [_IMAGE_TYPES[term] for term in _terms(dataset) if term in _IMAGE_TYPES]
+    if stated:
+        return stated[0]
+    if sop_class.startswith(_CAPTURE_CLASSES):
+        return CAPTURE
+    return SECTION if dataset.get("Modality") in _OF_SECTIONS else ACQUIRED
+
+
+def _terms(dataset: Any) -> list[str]:
+    """The values of ImageType."""
+    terms = dataset.get("ImageType") or ()
+    return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
+
+
+def _view(dataset: Any, number: int, reading: Reading) -> View:
+    if reading.is_first:
+        return View()
+    oriented = _item(dataset, number, "PlaneOrientationSequence")
+    if "RECON TOMO" in _terms(dataset) and dataset.get("DetectorInformationSequence"):
+        oriented = dataset.DetectorInformationSequence[0]
+    # Tomosynthesis is stored as mammograms are hung, and those state no directions.
+    directions = [] if dataset.get("Modality") == "MG" else _numbers(oriented, "ImageOrientationPatient")
+    measures = _item(dataset, number, "PixelMeasuresSequence")
+    return view_of(directions, next(filter(None, (_numbers(measures, keyword) for keyword in _SPACINGS)), []))
+
+
+def _is_ct(dataset: Any) -> bool:
+    """Whether the rescaled values are Hounsfield units."""
+    if dataset.get("Modality") != "CT" or _kind(dataset) != OWN_RANGE:
+        return False
+    return _item(dataset, 0, "PixelValueTransformationSequence").get("RescaleType") not in _NOT_HOUNSFIELD
+
+
+def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:
+    """Whether a frame asks to be shown otherwise than linearly over `scale`."""
+    is_sigmoid = _item(dataset, number, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
+    return is_sigmoid or _own_scale(dataset, number) != scale
 
 
 def _kind(dataset: Any) -> str:
@@ -157,7 +258,7 @@ def _kind(dataset: Any) -> str:
     return INTEGERS if "PixelData" in dataset and slope.is_integer() and intercept.is_integer() else FLOATS
 
 
-def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale]) -> np.ndarray:
+def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading) -> np.ndarray:
     kind, pixels = _kind(dataset), _pydicom().pixels
     if dataset.get("PhotometricInterpretation") == "PALETTE COLOR":
         frame = pixels.apply_color_lut(frame, dataset)[..., :3]
@@ -165,16 +266,45 @@ def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale
     if kind == COLOUR:
         return Scale(0, 2**dataset.BitsStored - 1).apply(frame)
 
-    frame, scale = _rescaled(dataset, number, frame), scales.get(kind)
+    frame = _rescaled(dataset, number, frame)
+    scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(kind)
     window = _item(dataset, number, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
-        frame = pixels.apply_voi(frame.round().astype(np.int64), dataset)
-        scale = Scale(0, 2 ** dataset.VOILUTSequence[0].LUTDescriptor[2] - 1)
+        frame, scale = _looked_up(dataset, frame.round().astype(np.int64), reading)
     elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (own := _window(window)):
         frame = np.tanh(2 * (frame - (own.low + own.high) / 2) / (own.high - own.low))
         scale = Scale(-1, 1)
     image = (scale or _own_scale(dataset, number) or Scale(0, 255)).apply(frame)
     return 255 - image if dataset.get("PhotometricInterpretation") == "MONOCHROME1" else image
+
+
+def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
+    """Whole numbers through the first VOI LUT (PS3.3 C.11.2.1.1), and the range of its entries.
+
+    pydicom counts the entries of an 8-bit table in 8 bits, so it repeats the first 256 of them.
+    """
+    item = dataset.VOILUTSequence[0]
+    count, first, bits = item.LUTDescriptor
+    if reading.is_first:
+        return _pydicom().pixels.apply_voi(frame, dataset), Scale(0, 2**bits - 1)
+
+    count = count % 2**16 or 2**16
+    if first >= 2**15 and dataset.get("PixelRepresentation"):
+        first -= 2**16
+    if isinstance(item.LUTData, bytes):
+        table = np.frombuffer(item.LUTData, "<u2" if dataset.file_meta.TransferSyntaxUID.is_little_endian else ">u2")
+    else:
+        table = np.array(item.LUTData, ndmin=1)
+    # Entries of 8 bits have a word each, or share one.
+    if bits == 8 and len(table) == (count + 1) // 2 < count:
+        table = table.astype("<u2").view(np.uint8)
+    if len(table) < count:
+        raise ValueError(f"its VOI LUT has {len(table):,} of {count:,} entries")
+
+    # Some devices state the bits of the word instead of those of the entries, or the reverse.
+    used = int(table[:count].max()).bit_length()
+    bits = bits if bits - 4 < used <= bits else used
+    return table[(frame - first).clip(0, count - 1)], Scale(0, 2**bits - 1)
 
 
 def _rescaled(dataset: Any, number: int, frame: np.ndarray) -> np.ndarray:
@@ -221,6 +351,14 @@ def _item(dataset: Any, number: int, sequence: str) -> Any:
         if index < len(groups) and groups[index].get(sequence):
             return groups[index].get(sequence)[0]
     return dataset
+
+
+def _numbers(item: Any, keyword: str) -> list[float]:
+    """The numbers of an attribute with several values; none for one that is empty or invalid."""
+    try:
+        return [float(value) for value in item.get(keyword) or ()]
+    except (TypeError, ValueError):
+        return []
 
 
 def _first(value: Any) -> float | None:

@@ -1,7 +1,7 @@
-"""NIfTI volumes, read with nibabel. Each axial slice is a sample.
+"""NIfTI volumes, read with nibabel. Each slice is a sample, shown as its DICOM image is (`geometry`).
 
-A slice is shown as radiologists see it: anterior at the top, and the patient's right at the left. So it matches the
-DICOM image of the same scan. Of a time series the first volume is used.
+A volume is cut in the plane `data.plane`. Without it, thick slices are taken as they were acquired, and other volumes
+are cut into axial slices. One slice stays one slice. Of a time series the first volume is used.
 """
 
 from __future__ import annotations
@@ -9,30 +9,42 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from degan.data.extras import library
+from degan.data.folder.geometry import AXIAL, PLANES, View, view_of
+from degan.data.folder.reading import ACQUIRED, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
 
 SUFFIXES = (".nii", ".nii.gz")
 # The Brain Imaging Data Structure names the subject in every file name.
 _BIDS = re.compile(r"(?:^|/)(sub-[A-Za-z0-9]+)(?:_[^/]*)?\.nii(?:\.gz)?$")
+# NIFTI_INTENT_LABEL and NIFTI_INTENT_NEURONAME: each value is the index of a label.
+_LABEL_INTENTS = (1002, 1003)
+# A slice is thick if its voxels are at least this many times as long as they are wide.
+_THICK = 1.5
 
 
 class Volume(NamedTuple):
-    """The slices of a file, inferior first.
+    """The slices of a file, from inferior, anterior or the patient's right on.
 
     Attributes:
         slices: (slices, height, width), or uint8 (slices, height, width, 3); scaled by the header's slope.
         kind: of the values (`degan.data.pixels`).
         is_series: whether the file has more volumes than this one.
+        view: of `slices`, which are turned already: their plane, and the aspect of their pixels.
+        image_type: as in `degan.data.folder.reading`.
+        is_revised: whether the first rules give other slices.
     """
 
     slices: np.ndarray
     kind: str
     is_series: bool
+    view: View
+    image_type: str
+    is_revised: bool
 
 
 def subject(path: str) -> str:
@@ -41,22 +53,69 @@ def subject(path: str) -> str:
     return found[1] if found else ""
 
 
-def read(path: Path) -> Volume:
+def read(path: Path, reading: Reading) -> Volume:
     """Read a file. Raises Exception: of any kind, as nibabel does."""
-    nibabel = library("nibabel", "NIfTI files")
-    image = nibabel.load(path, mmap=False)
+    image = _nibabel().load(path, mmap=False)
     if not hasattr(image, "affine") or len(image.shape) < 2:
         raise ValueError("it holds no volume")
-    values = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
+    stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
 
-    # One slice of any orientation stays one slice.
-    if values.shape[2] > 1 or values.shape[:2] == (1, 1):
-        values = nibabel.apply_orientation(values, nibabel.io_orientation(image.affine))[::-1, ::-1]
-    values = values.transpose(2, 1, 0)
+    first = _first_slices(stored, image.affine)
+    slices, view = (first, View()) if reading.is_first else _slices(stored, image.affine, reading.plane)
+    # Both are views of one array.
+    is_revised = view.aspect != 1 or slices.__array_interface__ != first.__array_interface__
+    is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
+    image_type = MASK if is_mask else SECTION if len(slices) > 1 else ACQUIRED
     is_series = any(length > 1 for length in image.shape[3:])
+    return Volume(*_real(slices), is_series, view, image_type, is_revised)
 
+
+def images(
+    path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
+) -> Iterator[tuple[np.ndarray, float]]:
+    """These slices as uint8 (height, width) or (height, width, 3), each with its pixels' aspect. Raises as `read`."""
+    volume = read(path, reading)
+    for number in numbers:
+        one, scale = volume.slices[number], scales.get(volume.kind)
+        yield np.ascontiguousarray(scale.apply(one) if scale else one), volume.view.aspect
+
+
+def _nibabel() -> Any:
+    return library("nibabel", "NIfTI files")
+
+
+def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, View]:
+    """The stored values as (slices, height, width), and the view that remains."""
+    # (axis of the array, axis of the patient), in millimetres. NIfTI's x and y are opposite to DICOM's.
+    steps = affine[:3, :3].T * (-1, -1, 1)
+    lengths = np.linalg.norm(steps, axis=1)
+    directions = steps / np.where(lengths > 0, lengths, 1)[:, None]
+
+    if values.shape.count(1) == 1:
+        across = values.shape.index(1)
+    elif plane is None and lengths.max() >= _THICK * np.median(lengths):
+        across = int(lengths.argmax())
+    else:
+        across = int(np.abs(directions[:, PLANES.index(plane or AXIAL)]).argmax())
+    columns, rows = (axis for axis in range(3) if axis != across)
+    view = view_of([*directions[columns], *directions[rows]], lengths[[rows, columns]].tolist())
+
+    slices = view.apply(values.transpose(across, rows, columns), rows_axis=1)
+    is_reversed = view.plane and directions[across, PLANES.index(view.plane)] < 0
+    return slices[::-1] if is_reversed else slices, View(view.plane, aspect=view.aspect)
+
+
+def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
+    """The slices of the first rules: axial, but a single one as it is stored."""
+    if values.shape[2] > 1 or values.shape[:2] == (1, 1):
+        values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]
+    return values.transpose(2, 1, 0)
+
+
+def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
+    """Values of any type as finite real numbers, and their kind."""
     if values.dtype.names:
-        return Volume(np.stack([values[band] for band in "RGB"], axis=-1), COLOUR, is_series)
+        return np.stack([values[band] for band in "RGB"], axis=-1), COLOUR
     if values.dtype.kind == "c":
         values = np.abs(values)
     if values.dtype.kind == "f":
@@ -64,11 +123,4 @@ def read(path: Path) -> Volume:
         is_known = np.isfinite(values)
         values = np.where(is_known, values, values[is_known].min() if is_known.any() else 0)
     is_whole = values.dtype.kind in "ui" or bool((values == values.round()).all())
-    return Volume(values, GREY if values.dtype == np.uint8 else INTEGERS if is_whole else FLOATS, is_series)
-
-
-def images(path: Path, scales: dict[str, Scale], numbers: list[int]) -> Iterator[np.ndarray]:
-    """These slices as uint8 (height, width) or (height, width, 3). Raises as `read`."""
-    slices, kind, _ = read(path)
-    for number in numbers:
-        yield np.ascontiguousarray(scales[kind].apply(slices[number]) if kind in scales else slices[number])
+    return values, GREY if values.dtype == np.uint8 else INTEGERS if is_whole else FLOATS

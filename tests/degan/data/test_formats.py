@@ -6,6 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import imagecodecs
 import nibabel
 import numpy as np
 import pydicom
@@ -13,6 +14,7 @@ import pytest
 
 from degan.data import load
 from degan.data.folder import dicom
+from degan.data.folder.reading import Reading
 from degan.errors import DataError
 from tests.support.pictures import everything, folder_of, found_in, labels_of, make, save_dicom, taken
 
@@ -74,6 +76,118 @@ def shipped(root, file, name=None):
 def test_the_grey_levels_of_dicom(root, stored, fields, settings, expected):
     in_both_parts(root, lambda path: save_dicom(path, stored.round().astype(np.uint16), **fields))
     np.testing.assert_allclose(levels(taken(root, **settings))[0, 0], 255 * expected, atol=0.6)
+
+
+@pytest.mark.parametrize(
+    ("kind", "low", "high", "fields"),
+    [
+        (np.int8, -128, 127, {}),
+        (np.int16, -512, 511, {"BitsStored": 10, "HighBit": 9}),
+        (np.int16, -2048, 2047, {"BitsStored": 12, "HighBit": 11}),
+        (np.int16, -2048, 2047, {"BitsStored": 12, "HighBit": 11, "RescaleSlope": 2.5, "RescaleIntercept": 100}),
+        (np.int16, -300, 1200, {}),
+        (np.int16, -32768, 32767, {}),
+        (np.int16, -1024, 3071, {"Modality": "CT"}),
+    ],
+)
+def test_signed_pixels_without_a_window(root, kind, low, high, fields):
+    stored = (low + (high - low) * RAMP).round().astype(kind)
+    in_both_parts(root, lambda path: save_dicom(path, stored, **fields))
+    np.testing.assert_allclose(levels(taken(root))[0, 0], 255 * RAMP, atol=0.6)
+
+
+CURVE = np.sqrt(np.linspace(0, 1, 4096))
+
+
+def with_table(root, stored, descriptor, form, data):
+    table = pydicom.Dataset()
+    table.add_new("LUTDescriptor", "SS" if descriptor[1] < 0 else "US", descriptor)
+    table.add_new("LUTData", form, data.tolist() if form == "US" else data.tobytes())
+    return in_both_parts(root, lambda path: save_dicom(path, stored, VOILUTSequence=[table]))
+
+
+@pytest.mark.parametrize(
+    ("bits", "form", "data"),
+    [
+        (8, "US", (255 * CURVE).round().astype("<u2")),
+        (8, "OW", (255 * CURVE).round().astype("<u2")),
+        (8, "OW", (255 * CURVE).round().astype("u1")),
+        (8, "US", (255 * CURVE).round().astype("u1").view("<u2")),
+        (8, "OW", (65535 * CURVE).round().astype("<u2")),
+        (16, "OW", (255 * CURVE).round().astype("<u2")),
+        (12, "US", (4095 * CURVE).round().astype("<u2")),
+        (16, "OW", (65535 * CURVE).round().astype("<u2")),
+    ],
+    ids=["in words", "in OW words", "packed", "packed US", "16 stated as 8", "8 stated as 16", "12 bits", "16 bits"],
+)
+@pytest.mark.parametrize("first", [100, -2048])
+def test_a_voi_lut_of_any_form(root, bits, form, data, first):
+    index = (4290 * RAMP - 90).round().astype(int)
+    with_table(root, (index + first).astype(np.int16), [4096, first, bits], form, data)
+    np.testing.assert_allclose(levels(taken(root))[0, 0], 255 * CURVE[index.clip(0, 4095)], atol=0.6)
+
+
+def test_a_voi_lut_that_stays_below_white_is_applied_as_pydicom_does(root):
+    with_table(root, (4095 * RAMP).astype(np.uint16), [4096, 0, 12], "US", (1500 * CURVE).astype(int))
+    dataset = pydicom.dcmread(root / "train/1.dcm")
+    shown = pydicom.pixels.apply_voi(dataset.pixel_array, dataset) / 4095
+    np.testing.assert_allclose(levels(taken(root))[0, 0], 255 * shown, atol=0.6)
+
+
+@pytest.fixture
+def without_gpl(monkeypatch):
+    """As in an installation without pylibjpeg-libjpeg."""
+    for syntax in dicom.dicom_jpeg.DECODER_DEPENDENCIES:
+        monkeypatch.delitem(pydicom.pixels.get_decoder(syntax)._available, "pylibjpeg", raising=False)
+
+
+WAVES = np.outer(np.sin(np.arange(32) / 11), np.cos(np.arange(32) / 23))
+ENCODERS = {
+    "baseline": (50, 8, lambda values: imagecodecs.jpeg8_encode(values, level=100)),
+    "extended": (51, 12, lambda values: imagecodecs.jpeg8_encode(values, level=100, bitspersample=12)),
+    "P14": (57, 12, lambda values: imagecodecs.jpeg8_encode(values, lossless=True, predictor=6, bitspersample=12)),
+    "SV1": (70, 12, lambda values: imagecodecs.jpeg8_encode(values, lossless=True, predictor=1, bitspersample=12)),
+    "JPEG-LS": (80, 12, imagecodecs.jpegls_encode),
+}
+
+
+def compressed(root, name, end=None, is_signed=False):
+    syntax, bits, encode = ENCODERS[name]
+    values = ((2**bits - 1) * WAVES - is_signed * 2 ** (bits - 1)).round().astype(f"{'ui'[is_signed]}{1 + bits // 9}")
+    dataset = pydicom.dcmread(save_dicom(root / "1.dcm", values, BitsStored=bits, HighBit=bits - 1))
+    dataset.file_meta.TransferSyntaxUID = f"1.2.840.10008.1.2.4.{syntax}"
+    dataset.PixelData = pydicom.encaps.encapsulate(
+        [encode(values.view(f"u{values.itemsize}") % np.uint16(2**bits) if is_signed else values)[:end]]
+    )
+    return in_both_parts(root / "set", dataset.save_as)
+
+
+@pytest.mark.parametrize("name", ENCODERS)
+def test_every_jpeg_is_read_without_the_gpl_decoder(tmp_path, without_gpl, name):
+    for end in (None, -2):
+        samples = taken(compressed(tmp_path / str(end), name, end), size=32)
+        np.testing.assert_allclose(levels(samples)[0, 0], 255 * WAVES, atol=1.6 if name == "baseline" else 0.6)
+    with pytest.raises(DataError, match="1.dcm is not a readable image"):
+        found_in(compressed(tmp_path / "cut", name, end=-40))
+
+
+def test_signed_lossless_jpeg(root, without_gpl):
+    samples = taken(compressed(root, "SV1", is_signed=True), size=32)
+    np.testing.assert_allclose(levels(samples)[0, 0], 255 * WAVES, atol=0.6)
+
+
+@pytest.mark.parametrize("name", ["jpeg_gdcm", "jls_lossy_line", "dcmtk_+eb+cr", "dcmtk_+eb+cy+n2", "jpeg_dcmtk"])
+def test_colours_in_jpeg(without_gpl, name):
+    ((image, _),) = dicom.images(DICOM / f"SC_rgb_{name}.dcm", {}, [0], Reading())
+    expected = pydicom.dcmread(DICOM / "SC_rgb_rle.dcm").pixel_array
+    np.testing.assert_allclose(image[5::10, 50], expected[5::10, 50], atol=8)
+
+
+def test_without_a_jpeg_decoder_the_error_names_the_extra(root, without_gpl, monkeypatch):
+    files = compressed(root, "SV1")
+    monkeypatch.setitem(sys.modules, "imagecodecs", None)
+    with pytest.raises(DataError, match=r"imagecodecs.*degan\[medical\]"):
+        found_in(files)
 
 
 def test_an_enhanced_file_rescales_each_frame(root):

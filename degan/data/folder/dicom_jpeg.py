@@ -1,0 +1,53 @@
+"""A decoding plugin of pydicom for JPEG and JPEG-LS, through imagecodecs (libjpeg-turbo and CharLS).
+
+Of pydicom's own plugins only pylibjpeg-libjpeg reads 12-bit JPEG, and that is under the GPL. pydicom requires the names
+`is_available` and `DECODER_DEPENDENCIES`.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+from typing import Any
+
+import numpy as np
+
+from degan.data.extras import library
+
+# Baseline, extended, lossless, and lossless with first-order prediction; lossless and near-lossless JPEG-LS.
+_JPEG = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (50, 51, 57, 70))
+_JPEG_LS = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (80, 81))
+_SCAN, _END = b"\xff\xda", b"\xff\xd9"
+
+DECODER_DEPENDENCIES = dict.fromkeys((*_JPEG, *_JPEG_LS), ("imagecodecs",))
+
+
+def is_available(uid: str) -> bool:
+    """Whether files of this transfer syntax can be decoded."""
+    return uid in DECODER_DEPENDENCIES and importlib.util.find_spec("imagecodecs") is not None
+
+
+def codecs() -> Any:
+    """The module imagecodecs. Raises DataError: it is not installed."""
+    return library("imagecodecs", "DICOM files in JPEG")
+
+
+def decode_frame(source: bytes, runner: Any) -> bytes:
+    """The stored values of a frame; pydicom converts their colours. Raises ValueError: the frame is cut off."""
+    has_end = _END in source[source.rfind(_SCAN) :]
+    if runner.transfer_syntax in _JPEG_LS:
+        # DICOM pads a frame to an even length.
+        values = codecs().jpegls_decode(source if has_end else source.removesuffix(b"\0") + _END)
+    else:
+        # With equal colour spaces nothing is converted, whatever the stream's markers say.
+        space = "RGB" if runner.samples_per_pixel == 3 else None
+        decode = functools.partial(codecs().jpeg8_decode, colorspace=space, outcolorspace=space)
+        values = decode(source)
+        # libjpeg-turbo fills missing rows with grey. A stream that lacks only its end marker ignores what follows it.
+        if not has_end and not np.array_equal(values, decode(source + b"\xaa" * 64 + _END)):
+            raise ValueError("its JPEG data is cut off")
+
+    is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)
+    runner.set_option("planar_configuration", int(is_planar))
+    runner.set_option("bits_allocated", 8 * values.itemsize)
+    return np.asarray(values, values.dtype.newbyteorder("<")).tobytes()

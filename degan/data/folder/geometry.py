@@ -1,0 +1,92 @@
+"""Shows a slice as radiologists see it, however it is stored.
+
+| plane | right of the image | top of the image |
+| --- | --- | --- |
+| axial | the patient's left | anterior |
+| coronal | the patient's left | superior |
+| sagittal | posterior | superior |
+
+Directions are in DICOM's patient coordinates: x to the patient's left, y to posterior, z to superior. They move with
+the patient, so prone and feet-first scans need no rule of their own. An oblique slice is mirrored and turned by quarter
+turns to the nearest of these views; it is not resampled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+# By the axis that is normal to them.
+PLANES = SAGITTAL, CORONAL, AXIAL = "sagittal", "coronal", "axial"
+# The directions to the right and downwards.
+_SHOWN = {
+    SAGITTAL: ((0, 1, 0), (0, 0, -1)),
+    CORONAL: ((1, 0, 0), (0, 0, -1)),
+    AXIAL: ((1, 0, 0), (0, 1, 0)),
+}
+# Headers round their spacings.
+_SQUARE = 1e-3
+
+
+class View(NamedTuple):
+    """How a stored slice is shown.
+
+    Attributes:
+        plane: "" where the file gives no directions.
+        is_transposed: whether rows and columns are exchanged.
+        steps: of the rows and of the columns after that; -1 mirrors.
+        aspect: height by width of a pixel after that.
+    """
+
+    plane: str = ""
+    is_transposed: bool = False
+    steps: tuple[int, int] = (1, 1)
+    aspect: float = 1.0
+
+    @property
+    def is_as_stored(self) -> bool:
+        return self == View(self.plane)
+
+    def apply(self, values: np.ndarray, rows_axis: int = 0) -> np.ndarray:
+        """Turn and mirror the axis of the rows and the one after it."""
+        values = values.swapaxes(rows_axis, rows_axis + 1) if self.is_transposed else values
+        return np.flip(values, [rows_axis + axis for axis, step in enumerate(self.steps) if step < 0])
+
+    def size(self, width: int, height: int) -> tuple[int, int]:
+        """(width, height) of a stored slice as it is shown, in square pixels of the finer spacing."""
+        width, height = (height, width) if self.is_transposed else (width, height)
+        return round(width / min(self.aspect, 1)), round(height * max(self.aspect, 1))
+
+
+def view_of(directions: Sequence[float], spacing: Sequence[float]) -> View:
+    """The view of a slice. Directions or spacings that are missing or invalid change nothing.
+
+    Args:
+        directions: three numbers along a row, then three along a column, as in ImageOrientationPatient.
+        spacing: between the rows and between the columns, as in PixelSpacing.
+    """
+    is_spaced = len(spacing) == 2 and all(0 < length < math.inf for length in spacing)
+    aspect = spacing[0] / spacing[1] if is_spaced else 1.0
+    aspect = 1.0 if abs(aspect - 1) < _SQUARE else aspect
+    if len(directions) != 6 or not all(map(math.isfinite, directions)):
+        return View(aspect=aspect)
+
+    right, down = directions[:3], directions[3:]
+    normal = [abs(right[axis - 2] * down[axis - 1] - right[axis - 1] * down[axis - 2]) for axis in range(3)]
+    if not any(normal):
+        return View(aspect=aspect)
+    plane = PLANES[normal.index(max(normal))]
+
+    to_right, to_bottom = _SHOWN[plane]
+    as_stored = _dot(down, to_bottom), _dot(right, to_right)
+    transposed = _dot(right, to_bottom), _dot(down, to_right)
+    is_transposed = sum(map(abs, transposed)) > sum(map(abs, as_stored))
+    rows, columns = (1 if cosine >= 0 else -1 for cosine in (transposed if is_transposed else as_stored))
+    return View(plane, is_transposed, (rows, columns), 1 / aspect if is_transposed else aspect)
+
+
+def _dot(one: Sequence[float], other: Sequence[float]) -> float:
+    return sum(a * b for a, b in zip(one, other, strict=True))

@@ -1,0 +1,219 @@
+"""What DICOM and NIfTI files need as a dataset: which of them are samples, and one range for all CT."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from degan.data.dataset_summary import LeftOut
+from degan.data.declared import UNUSED_PLANE
+from degan.data.folder import dicom, nifti
+from degan.data.folder.check import Facts
+from degan.data.folder.parts import OTHER_CLASS, Labelled, Picture
+from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
+from degan.data.folder.tree import DICOM, PILLOW, File
+from degan.data.names import shown
+from degan.data.pixels import CT, HOUNSFIELD, WIDE, Scale, pixels_of
+from degan.errors import DataError
+from degan.settings.schema.data import Data, Own
+
+# The reasons to leave out a type. A dataset without acquired images consists of the first type that it has.
+REASONS = {
+    CAPTURE: "secondary capture",
+    LOCALISER: "localiser",
+    MASK: "mask by its header",
+    SCREEN: "dose screen or other screen capture",
+}
+OTHER_PLANE = "image of another plane than data.plane"
+
+
+def select(
+    labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+) -> Labelled:
+    """The files without those that their headers mark as no samples. A class of such files alone is no class.
+
+    Args:
+        facts: of all DICOM and NIfTI files.
+
+    Raises:
+        DataError: no image is in `data.plane`.
+    """
+    images = _images(labelled.pictures, facts)
+    extras = _extras(images, data)
+    if reading.is_first:
+        return labelled._replace(warnings=[*labelled.warnings, *_of_first_rules(extras, data)])
+
+    reasons = _reasons(images, extras, data)
+    if images and len(reasons) == len(images):
+        raise DataError(f"data.plane: none of the images is {data.plane}; set the plane that they have, or remove it")
+    pictures = _without(labelled.pictures, reasons, left_out)
+
+    emptied = {one.label for one in labelled.pictures} - {one.label for one in pictures}
+    kept = [label for label in range(len(labelled.names)) if data.classes or label not in emptied]
+    numbers = {label: number for number, label in enumerate(kept)}
+    valid = _without(
+        labelled.valid, {one.file: OTHER_CLASS for one in labelled.valid if one.label not in numbers}, left_out
+    )
+    samples = {file: known for file, known in images.items() if known and file not in reasons}
+    return labelled._replace(
+        names=tuple(labelled.names[label] for label in kept),
+        pictures=[one._replace(label=numbers[one.label]) for one in pictures],
+        valid=[one._replace(label=numbers[one.label]) for one in valid],
+        warnings=[*labelled.warnings, *_of_types(samples, extras, facts, data), *_of_planes(samples, data)],
+    )
+
+
+def select_valid(
+    labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+) -> Labelled:
+    """The same for the validation part, after `select`. It has no say in the choice of the other parts' samples.
+
+    Args:
+        facts: of all parts.
+    """
+    if reading.is_first:
+        return labelled
+    images = _images([*labelled.pictures, *labelled.valid], facts)
+    return labelled._replace(valid=_without(labelled.valid, _reasons(images, _extras(images, data), data), left_out))
+
+
+def ct_scale(files: Mapping[File, Facts], data: Data, reading: Reading) -> dict[str, Scale]:
+    """The one scale of all CT in DICOM, unless `data.window` gives it.
+
+    It is the files' window if they all have the same. A site cannot know that of the other sites.
+    """
+    windows = {facts.window for facts in files.values() if facts.window}
+    if not windows or data.window or reading.is_first:
+        return {}
+    return {CT: HOUNSFIELD if len(windows) > 1 or isinstance(data.split, Own) else Scale(*windows.pop())}
+
+
+def revision(files: Mapping[File, Facts], data: Data, reading: Reading) -> bytes:
+    """What the rules add to the data's digest: nothing where the samples are those of the first rules."""
+    scale = ct_scale(files, data, reading).get(CT)
+    is_rescaled = scale and any(facts.window and Scale(*facts.window) != scale for facts in files.values())
+    is_revised = is_rescaled or any(facts.is_revised for facts in files.values())
+    return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
+
+
+def of_ranges(files: Mapping[File, Facts], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
+    """The warnings about ranges that `data.window` should replace."""
+    if data.window:
+        return
+    windows = {Scale(*facts.window) for facts in files.values() if facts.window}
+    is_site = isinstance(data.split, Own)
+    if CT in scales and windows - {scales[CT]}:
+        yield (
+            f"all CT images are scaled by {scales[CT]} HU, and not by the windows in their files; data.window selects "
+            "a range, such as [-160, 240] for soft tissue"
+        )
+    elif CT not in scales and len(windows) > 1:
+        yield f"the CT images have {len(windows):,} different windows; data.window gives all the same one"
+    elif CT not in scales and is_site and windows - {HOUNSFIELD}:
+        yield "CT is scaled by the window of this site's files; a new run scales it alike at all sites"
+
+    for kind in WIDE if is_site else ():
+        if kind in scales and not scales[kind].is_usual:
+            yield (
+                f"{kind} are scaled by {scales[kind]}, the range of this site's images, and other sites have other "
+                "ranges; data.window gives all the same one"
+            )
+
+
+def decode(
+    path: Path,
+    reader: str,
+    frames: list[int],
+    sample_shape: tuple[int, ...],
+    scales: dict[str, Scale],
+    reading: Reading,
+) -> list[np.ndarray]:
+    """Frames of a file, each as uint8 `sample_shape`. Raises Exception: of any kind, as the readers do."""
+    channels, size, _ = sample_shape
+    images = (dicom.images if reader == DICOM else nifti.images)(path, scales, frames, reading)
+    return [pixels_of(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
+
+
+def _images(pictures: Sequence[Picture], facts: Mapping[File, Facts]) -> dict[File, Facts | None]:
+    """The files that have pixels; the facts of ordinary images, which may not be known yet, are None."""
+    known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in pictures}
+    return {file: each for file, each in known.items() if each is None or each.frames}
+
+
+def _reasons(images: Mapping[File, Facts | None], extras: Mapping[File, str], data: Data) -> dict[File, str]:
+    elsewhere = [file for file, facts in images.items() if data.plane and facts and set(facts.planes) - {data.plane}]
+    return dict.fromkeys(elsewhere, OTHER_PLANE) | {file: REASONS[its_type] for file, its_type in extras.items()}
+
+
+def _without(pictures: Sequence[Picture], reasons: Mapping[File, str], left_out: LeftOut) -> list[Picture]:
+    for one in pictures:
+        if one.file in reasons:
+            left_out.add(reasons[one.file], one.file.path)
+    return [one for one in pictures if one.file not in reasons]
+
+
+def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
+    """The type of each file that is no sample."""
+    types = {file: facts.image_type if facts else ACQUIRED for file, facts in images.items()}
+    present = set(types.values())
+    main = next((each for each in (SECTION, ACQUIRED, *REASONS) if each in present), ACQUIRED)
+    taken = {SECTION, ACQUIRED, main, *data.extra_images}
+    extras = {file: its_type for file, its_type in types.items() if its_type not in taken}
+    if main != ACQUIRED:
+        return extras
+
+    # Converted radiographs and photos are secondary captures too. Such a one does not accompany an acquired image.
+    acquired = {who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _whose(facts)}
+    for file, facts in images.items():
+        if facts and extras.get(file) == CAPTURE and acquired.isdisjoint(_whose(facts)):
+            del extras[file]
+    return extras
+
+
+def _whose(facts: Facts) -> list[str]:
+    """The patient and the study of a DICOM file; all files without both count as one patient's."""
+    return list(filter(None, facts.identifiers[:2])) or [""] * bool(facts.identifiers)
+
+
+def _of_types(
+    samples: Mapping[File, Facts], extras: Mapping[File, str], facts: Mapping[File, Facts], data: Data
+) -> Iterator[str]:
+    """The warnings where the choice by type may be wrong: a patient is lost, or such images are samples."""
+    patients = {who for known in samples.values() for who in _whose(known)}
+    is_mixed = any(known.image_type != CAPTURE for known in samples.values())
+    for its_type, reason in REASONS.items():
+        whose = {file: _whose(facts[file]) for file in extras if extras[file] == its_type}
+        lost = [file for file, who in whose.items() if who and patients.isdisjoint(who)]
+        if lost:
+            yield (
+                f"{len(lost):,} files of the type {reason} are left out, and their patients have no other image "
+                f"({shown(lost[0].path)}); if they are samples, set data.extra_images: [{its_type}]"
+            )
+        taken = [file for file, known in samples.items() if known.image_type == its_type]
+        if taken and its_type not in data.extra_images and (its_type != CAPTURE or is_mixed):
+            yield (
+                f"{len(taken):,} files of the type {reason} are samples, because no acquired image accompanies them "
+                f"({shown(taken[0].path)}); check that they show no names, and set data.extra_images: [{its_type}]"
+            )
+
+
+def _of_planes(samples: Mapping[File, Facts], data: Data) -> Iterator[str]:
+    planes = Counter(plane for facts in samples.values() for plane in facts.planes)
+    if len(planes) > 1:
+        counts = ", ".join(f"{count:,} {plane}" for plane, count in planes.most_common())
+        yield f"the files have slices of several planes ({counts}); data.plane selects one"
+    if data.plane and not planes:
+        yield UNUSED_PLANE
+
+
+def _of_first_rules(extras: Mapping[File, str], data: Data) -> Iterator[str]:
+    why = "this run reads its data by the rules of its first start"
+    if extras:
+        counts = ", ".join(f"{count:,} {REASONS[each]}" for each, count in Counter(extras.values()).items())
+        yield f"{why}, so it trains on files that may show names ({counts}); a new run leaves them out"
+    if data.plane:
+        yield f"{why}, so data.plane is not applied"
