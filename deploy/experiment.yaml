@@ -13,6 +13,8 @@ data:
   channels: null
   size: null
   window: null
+  plane: null
+  extra_images: []
   group_by: null
   label_file: null
   label_column: null

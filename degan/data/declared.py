@@ -16,6 +16,7 @@ from degan.settings.schema.data import Data
 
 UNDECLARED = "image of a label that is not in data.classes"
 DROPPED = "image of a label that data.label_map leaves out"
+UNUSED_PLANE = "data.plane is not applied here: no file states its orientation"
 UNUSED_WINDOW = "data.window is not applied here: all images have 8 bits, and are taken as they are"
 
 

@@ -43,6 +43,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         classes, channels, scales: as the networks have learnt them.
         is_first_release: whether the run reads its folder by the rules of the first release.
         removed: samples that the run has had before; if they return, they keep their part.
+        reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
         validation: the contents of the training entries that `data.validation` holds out.
     """
 
@@ -53,6 +54,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[Entry]
     is_first_release: bool = False
     removed: list[Entry] = []
+    reading: int = 1
     validation: list[str] = []
 
     @property

@@ -22,7 +22,7 @@ from degan.data import history
 from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
-from degan.data.declared import UNUSED_WINDOW, class_map
+from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, class_map
 from degan.data.extras import BY_CODE
 from degan.data.folder.part_names import role
 from degan.data.history import Entry, History
@@ -83,6 +83,8 @@ def find(root: Path) -> Path | None:
 def dataset(data: Data, file: Path) -> DataSet:
     """The data set in a file. Raises DataError: it cannot be read, or holds something else."""
     where, left_out = f"data.root: {shown(file)}", LeftOut()
+    if data.extra_images:
+        raise DataError(f"data.extra_images: {shown(file)} has no headers that name types of images; remove it")
     for key, value in (
         ("label_file", data.label_file),
         ("label_column", data.label_column),
@@ -170,7 +172,11 @@ def dataset(data: Data, file: Path) -> DataSet:
         root=file,
         scales=scales,
         left_out=left_out,
-        warnings=[*warnings, *([UNUSED_WINDOW] if data.window and not scales else [])],
+        warnings=[
+            *warnings,
+            *[UNUSED_PLANE] * bool(data.plane),
+            *([UNUSED_WINDOW] if data.window and not scales else []),
+        ],
         content=lambda: content,
         history=now,
         changes=changes,

@@ -31,6 +31,7 @@ MOST_BYTES = 2 * yaml_text.MAX_BYTES
 PRIVATE = (
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
     *("data.group_by", "data.label_file", "data.label_column", "data.label_map"),
+    "data.extra_images",
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
 )
@@ -45,6 +46,7 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "data.channels": None,
     "data.size": None,
     "data.window": None,
+    "data.plane": None,
     "data.validation": 0.0,
     "run.patience": None,
     "class_statistics": False,

@@ -13,7 +13,7 @@ from degan.data.folder.layout import OTHERS, OUTSIDE, UNLISTED, Layout
 from degan.data.folder.parts import NO_PART, Parts
 from degan.data.folder.tree import File, Folder
 from degan.data.names import few, shown
-from degan.data.pixels import OWN_RANGE, WIDE, Scale, scale_of
+from degan.data.pixels import WIDE, Scale, scale_of
 from degan.settings.schema.data import Data
 
 # Pictures whose values fill less than this part of the range of 8 bits are probably masks or labels.
@@ -105,10 +105,6 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
             f"{len(written):,} DICOM files have text in their pixels (BurnedInAnnotation), which a model can learn; "
             f"remove it if it identifies a patient ({shown(written[0].path)})"
         )
-
-    windows = {facts.window for facts in files.values() if facts.window}
-    if len(windows) > 1 and OWN_RANGE not in scales:
-        yield f"the CT images have {len(windows):,} different windows; data.window gives all the same one"
 
     decoded = [(file, facts.kind, facts.values) for file, facts in files.items() if facts.values]
     if decoded and all(values.is_constant for _, _, values in decoded):

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from PIL import Image
 
 from degan.data import history, npz
 from degan.data.base import Content, Indices, Source, sha256_of, to_floats
@@ -20,13 +19,14 @@ from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
-from degan.data.folder import dicom, layout, layout_warnings, nifti
+from degan.data.folder import dicom, layout, layout_warnings, medical, nifti
 from degan.data.folder.check import Checker, Facts, unreadable
 from degan.data.folder.parts import Parts, Picture, content_of, divide, label, validation_part
+from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import DICOM, PILLOW, File, read_tree
 from degan.data.history import Entry, History
 from degan.data.names import shown
-from degan.data.pixels import COLOUR, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode, pixels_of
+from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
@@ -68,6 +68,11 @@ def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History 
             found = _read(root, data, None, is_first_release=True, was_there=was_there).history
             if found is not None and found.digests[-1] == digest:
                 return found
+    # A later run whose history was removed.
+    with contextlib.suppress(UsageError):
+        found = _read(root, data, None, is_first_release=False, version=FIRST).history
+        if found is not None and found.digests[-1] == digest:
+            return found
     return None
 
 
@@ -77,16 +82,19 @@ def _read(
     before: History | None,
     is_first_release: bool,
     was_there: Callable[[File], bool] | None = None,
+    version: int = LATEST,
 ) -> DataSet:
     """The data set of a folder.
 
     Args:
         before: the history of its run.
         was_there: which files count; None for all.
+        version: of the rules for DICOM and NIfTI, unless the history has one.
     """
     left_out = LeftOut()
     tree = read_tree(root, left_out)
-    checker = Checker(root, tree.pictures())
+    reading = Reading(before.reading if before else version, data.plane)
+    checker = Checker(root, tree.pictures(), reading)
     for each in tree.walk() if was_there else ():
         each.files = list(filter(was_there, each.files))
     found = layout.find(tree, left_out, data, is_first_release)
@@ -96,6 +104,7 @@ def _read(
     earlier = before or history.of_ancestor(data)
     labelled = label(found, data, left_out)
     headers = checker.check([one.file for one in labelled.pictures if earlier or one.file.reader != PILLOW])
+    labelled = medical.select(labelled, headers, data, reading, left_out)
     parts = divide(labelled, found, headers, earlier, data, left_out)
     pictures = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
     if not pictures["train"]:
@@ -109,18 +118,21 @@ def _read(
 
     train, test = (list(dict.fromkeys(picture.file for picture in pictures[part])) for part in PARTS)
     files = checker.check([*train, *test], test or train)
-    contents = {part: _content(pictures[part], parts.names, files) for part in PARTS}
+    revision = medical.revision(files, data, reading)
+    contents = {part: revision + _content(pictures[part], parts.names, files) for part in PARTS}
     whole = [b"\0part\0" + content for content in contents.values()]
 
     # The networks of a resumed run keep their channels, and what the values mean to them.
     has_colour = any(facts.kind == COLOUR for facts in files.values())
     scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
+    scales |= medical.ct_scale(files, data, reading)
     common = _Common(
         root=root,
         classes=parts.names,
         channels=data.channels or (before.channels if before else 3 if has_colour else 1),
         scales=scales | before.scales if before and not data.window else scales,
         digest=sha256_of(whole)[:DIGEST_DIGITS],
+        reading=reading,
     )
     now, changes = history.continued(before, _history(parts, files, common, is_first_release), parts.matches)
     sizes = sorted({facts.size for facts in files.values()}, key=lambda size: (math.prod(size), size))
@@ -135,6 +147,8 @@ def _read(
         if labelled.valid:
             valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
             facts = checker.check(valid_files, valid_files)
+            labelled = medical.select_valid(labelled, headers | facts, data, reading, left_out)
+            facts = {one.file: facts[one.file] for one in labelled.valid}
             of_valid = validation_part(labelled, found, facts, parts, data, left_out)
             valid, valid_warnings = _valid_source(of_valid, facts, common, min(sizes[0])), of_valid.warnings
     except DataError as error:
@@ -155,6 +169,7 @@ def _read(
             *valid_warnings,
             *layout_warnings.of_patients(found, parts, data),
             *layout_warnings.of_files(files, common.scales),
+            *medical.of_ranges(files, common.scales, data),
             *history.of_other_classes(None if before else earlier, parts.names),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
@@ -210,6 +225,7 @@ def _history(parts: Parts, files: dict[File, Facts], common: _Common, is_first_r
             for picture, is_test in zip(parts.pictures, parts.is_test, strict=True)
         ],
         is_first_release=is_first_release,
+        reading=common.reading.version,
     )
 
 
@@ -222,6 +238,7 @@ class _Common:
     channels: int
     scales: dict[str, Scale]
     digest: str
+    reading: Reading
 
 
 class FolderSource(Source):
@@ -274,12 +291,10 @@ class FolderSource(Source):
         """Samples of one file, each as uint8 (*sample_shape). Raises DataError: the file cannot be read."""
         file, frames = self.pictures[indices[0]].file, [self.pictures[index].frame for index in indices]
         path, scales = self._common.root / file.path, self._common.scales
-        channels, size, _ = self.sample_shape
         try:
             if file.reader == PILLOW:
                 return [decode(path, self.sample_shape, scales)]
-            images = (dicom.images if file.reader == DICOM else nifti.images)(path, scales, frames)
-            return [pixels_of(Image.fromarray(image), channels, {}, size) for image in images]
+            return medical.decode(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
         except Exception as error:  # The decoders raise many kinds.
             raise unreadable(path, error) from None
 
@@ -307,7 +322,7 @@ def _values(files: dict[File, Facts], scales: dict[str, Scale]) -> str:
     """The rules of the values; with counts where the data mixes kinds."""
     rules = {OWN_RANGE: f"{OWN_RANGE}, the window or the range of each file becomes -1 to 1"}
     rules |= {kind: scale.rule(kind, "images") for kind, scale in scales.items()}
-    kinds = Counter(facts.kind for facts in files.values())
+    kinds = Counter(CT if facts.window and CT in scales else facts.kind for facts in files.values())
     narrow = sum(count for kind, count in kinds.items() if kind not in rules)
     counts = {RULE_OF_8_BITS: narrow} if narrow else {}
     counts |= {rule: kinds[kind] for kind, rule in rules.items() if kinds[kind]}

@@ -116,6 +116,8 @@ class Data(Settings, frozen=True):
     channels: Literal[1, 3] | None = None
     size: Annotated[int, msgspec.Meta(ge=4, le=1024)] | None = None
     window: tuple[Value, Value] | None = None
+    plane: Literal["axial", "coronal", "sagittal"] | None = None
+    extra_images: tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...] = ()
     group_by: Text | None = None
     label_file: Text | None = None
     label_column: Text | None = None
@@ -153,6 +155,7 @@ class Data(Settings, frozen=True):
         readers: dict[str, tuple[str, ...]]
         readers = dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
         readers |= dict.fromkeys(("label_file", "label_column"), OF_SITES[:1])
+        readers |= dict.fromkeys(("plane", "extra_images"), OF_SITES[:1])
         values = msgspec.structs.asdict(self)
         for key, names in readers.items():
             if values[key] and self.name not in names:

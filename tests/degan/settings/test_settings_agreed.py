@@ -27,6 +27,7 @@ from tests.support.leaves import leaves, plain, tag_key
 PRIVATE = {
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "bus.on_isolation", "run.log_every"),
     *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
+    "data.extra_images",
     "run.log",
     "run.record",
     "run.evaluate_batch_size",

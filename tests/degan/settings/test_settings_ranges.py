@@ -91,6 +91,8 @@ TABLE = {
     "data.batch_size": whole(32, 1),
     "data.classes": Row((), (["a", "b"], [0, 1], []), ("a", ["a", "a"], [1, "1"], [""], [True], None)),
     "data.channels": Row(None, (None, 1, 3), (0, 2, "1", True)),
+    "data.plane": Row(None, (None, "axial", "coronal", "sagittal"), ("oblique", 1)),
+    "data.extra_images": Row((), ([], ["localisers", "screens", "secondary_captures", "masks"]), (["x"], "masks")),
     "data.size": whole(None, 4, 1024).but((None,)),
     "data.window": Row(None, (None, [-1000.0, 400.0]), ([40, 40], [40, -400], [1], [0, INF], 400)),
     **dict.fromkeys(
