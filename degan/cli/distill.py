@@ -41,7 +41,7 @@ def _distill(words: argparse.Namespace) -> int:
     from degan.data.shard import Shard
     from degan.data.sources import load
     from degan.data.splits import split
-    from degan.metrics.accuracy import AccuracyEvaluator
+    from degan.metrics.task_evaluator import TaskEvaluator
     from degan.research.one_shot.bundle import FOLDER
     from degan.research.one_shot.stages import Stages
     from degan.settings.loading import FILE
@@ -64,7 +64,7 @@ def _distill(words: argparse.Namespace) -> int:
     source = load(settings.data, settings.image_size, "train")
     parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
     device = pick_device(settings.device)
-    evaluator = AccuracyEvaluator(settings, source)
+    evaluator = TaskEvaluator(settings, source)
     for worker in workers:
 
         def show(line: str, worker: int = worker) -> None:

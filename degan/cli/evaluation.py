@@ -21,8 +21,10 @@ from degan.data.sources import load, prepare
 from degan.data.splits import split
 from degan.errors import UsageError
 from degan.metrics import held_out
-from degan.metrics.accuracy import TaskEvaluator, evaluator_of
-from degan.metrics.evaluate import Evaluator, Metric
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import evaluator_of
+from degan.metrics.metric import Metric
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.reports import verdict_text
 from degan.reports.page import write_page

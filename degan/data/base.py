@@ -7,7 +7,7 @@ import hashlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -94,6 +94,14 @@ class Source(ABC):
         """The samples at `indices`, in that order, with their labels. Raises as `take`."""
         return Batch(self.take(indices), torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)]))
 
+    def items(self, indices: Indices) -> list[Any]:
+        """The samples at `indices` one by one, for `collate`. Raises as `take`."""
+        return list(zip(*self.batch(indices), strict=True))
+
+    def collate(self, items: list[Any]) -> Any:
+        """Any items as one `Batch`; of a raw dataset what its `take` gives. Raises UsageError: they differ in size."""
+        return Batch(*(torch.stack(column) for column in zip(*items, strict=True)))
+
     def resized(self, image_size: int) -> Source:
         """The same samples as squares with this side; the source itself where its samples keep their shape."""
         return self
@@ -129,8 +137,18 @@ class Subset(Source):
         self.data_digest = whole.data_digest
         self._whole, self._indices = whole, indices
 
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        return self._whole.class_names
+
     def take(self, indices: Indices) -> torch.Tensor:
         return self._whole.take(self._indices[np.asarray(indices, dtype=np.int64)])
+
+    def items(self, indices: Indices) -> list[Any]:
+        return self._whole.items(self._indices[np.asarray(indices, dtype=np.int64)])
+
+    def collate(self, items: list[Any]) -> Any:
+        return self._whole.collate(items)
 
     def content(self) -> Content:
         return [*self._whole.content(), self._indices]

@@ -1,162 +1,295 @@
-"""The user's loss and metrics on the test data: computed for each batch, and averaged by the batches' sizes.
+"""The user's metrics and loss as statistics of a part; `degan.metrics.whole_part` says how they are computed.
 
-The first metric ranks the models; without any, and without an accuracy, the loss does. A metric's direction is given as
-`metrics.better = {"hd95": "lower"}`, or else follows from its name.
+The first metric ranks the models; without any, and without a built-in one, the loss does.
 """
 
 from __future__ import annotations
 
-import math
-import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+import contextlib
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
 from degan import user_code
-from degan.data.base import Source
+from degan.data.base import Batch, Source
 from degan.errors import UsageError
+from degan.metrics import directions, whole_part
+from degan.metrics.passes import BatchPass, OutputsPass, Pass, UnequalError, bytes_of
+from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic
+from degan.metrics.whole_part import Values
+from degan.models.evaluating import unchanged
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation
 from degan.storage.runs.metrics import Better, custom_name
 from degan.training import task
-from degan.training.random_generators import seeded
-from degan.utils.seeds import spawn_seed
+
+log = logging.getLogger(__name__)
 
 LOSS = "loss"
 LONGEST_NAME = 64
-# Words in the name of a metric. A word of the first kind decides: `dice_loss`.
-_LOWER = re.compile(
-    r"loss(es)?|err(ors?)?|n?r?ms?l?e|s?mape|m(ed)?ae|l1|l2|nll|bce|ce|kld?|entropy|perplexity|ppl|bp[bcd]|dist(ance)?"
-    r"|hausdorff|hd(95)?|as?sd|fid|kid|lpips|[wce]er|ece|brier|f[pn]r|cost|regret|deviance|residuals?"
-    r"|hamming|deviation|mad"
-)
-_HIGHER = re.compile(
-    r"acc(uracy)?|dice|dsc|m?iou|jaccard|f1|au(ro|pr)?c|m?ap|precision|recall|sensitivity|specificity|r2|psnr|ssim"
-    r"|bleu|rouge\w*|mcc|kappa|corr(elation)?|pearson|spearman|concordance|top\d+|ndcg|mrr|likelihood|elbo|reward"
-)
+# A loss that trains on patches may exhaust the memory on a whole volume.
+_LARGE_CASE_BYTES = 2**20
+
+
+class _Known(NamedTuple):
+    """What the results of the metrics have shown: their keys, and the directions that objects among them state."""
+
+    keys: list[str]
+    better: dict[str, Better]
 
 
 class CustomMetrics:
-    """Measures networks of one experiment with the user's functions."""
+    """Measures networks of one experiment with the user's functions.
 
-    def __init__(self, settings: Experiment) -> None:
-        self._settings = settings
-        self._keys: list[str] | None = None
-        self._needs_gradients = self._skips_metrics = False
+    Args:
+        train: the training part, whose cases the loss is made for.
+    """
 
-    def by_batch(self, network: nn.Module, test: Source, batches: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-        """Each metric, float64 (batches,), by its name for `degan.storage.runs.metrics`; the one that ranks first.
+    def __init__(self, settings: Experiment, train: Callable[[], Source]) -> None:
+        self._settings, self._train = settings, train
+        self._known = _Known([], {})
+        self._keys = self._known.keys
+        self._skips_metrics = self._skips_loss = False
+
+    def statistics(
+        self, network: nn.Module, cases: Cases, batch_size: int, for_interval: bool, may_pass_over: bool
+    ) -> dict[str, Statistic]:
+        """Each metric by its name for `degan.storage.runs.metrics`; the one that ranks first.
 
         Args:
-            network: in evaluation mode.
-            batches: the numbers of the test samples of each.
+            network: in evaluation mode; it stays as it is.
+            for_interval: only the statistic that ranks is needed, and it will be resampled.
+            may_pass_over: a classifier goes on without metrics that have never worked, and fail on these cases.
 
         Raises:
             UsageError: a function fails, or returns something else than it should.
         """
-        custom, device = task.custom_of(network), next(network.parameters()).device
-        custom = custom._replace(metrics=None) if self._skips_metrics else custom
-        loss = custom.loss and task.loss_of(self._settings, custom.loss)
-        metrics = custom.metrics and task.of_batch(self._settings, "metrics", custom.metrics)
+        custom, found = task.custom_of(network), {}
+        has_classes = task.has_classes(self._settings, cases.source.sample_shape)
 
-        if not loss and not metrics:
-            return {}
+        def measured(name: str, given: Any) -> dict[str, Statistic]:
+            with unchanged(network):
+                function = _Function(self._settings, name, given, network, cases.source, self._known)
+                statistics = whole_part.measure(function, cases, batch_size, for_interval)
+                if function.may_be_padded and any(isinstance(one, BatchMean) for one in statistics.values()):
+                    function.keeps_outputs = False
+                    statistics = whole_part.measure(function, cases, batch_size, for_interval)
+            return statistics
 
-        rows = []
-        # A loss that draws noise draws the same in every evaluation.
-        with seeded(spawn_seed(self._settings.seed, "evaluation"), device):
-            for numbers in batches:
-                batch = task.on_device(test.batch(numbers), not test.sample_shape, device)
-                try:
-                    row = self._checked(self._called(metrics, network, batch), custom.metrics) if metrics else {}
-                except UsageError as error:
-                    if self._keys is not None or not task.has_classes(self._settings, test.sample_shape):
-                        raise
-                    # A classifier has its built-in metrics.
-                    if user_code.optional("metrics") is None:
-                        user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
-                    else:
-                        user_code.pass_over("metrics", error)
-                    self._skips_metrics = True
-                    return self.by_batch(network, test, batches)
-                if loss and LOSS not in row:
-                    row[LOSS] = float(self._called(loss, network, batch).detach())
-                rows.append(row)
-        for key in self._keys or ():
-            if 0 < sum(math.isnan(row[key]) for row in rows) < len(rows):
-                user_code.warn(f"your metric {key} is NaN for some test batches, so its mean is NaN; look for 0 / 0")
-        return {self._name(key, custom.metrics, test): np.array([row[key] for row in rows]) for key in rows[0]}
-
-    def _called(self, function: task.OfBatch, network: nn.Module, batch: Any) -> Any:
-        """Without gradients, unless the function needs them: it may differentiate the outputs by the inputs."""
-        if not self._needs_gradients:
+        if custom.metrics is not None and not self._skips_metrics:
             try:
-                with torch.no_grad():
-                    return function(network, batch)
-            except UsageError:
-                self._needs_gradients = True
-        with torch.enable_grad():
-            return function(network, batch)
+                statistics = measured("metrics", custom.metrics)
+            except UsageError as error:
+                if self._keys or not has_classes or not may_pass_over:
+                    raise
+                self._pass_over(error)
+            else:
+                found = self._named(statistics, custom.metrics, network)
 
-    def _checked(self, found: Any, given: Any) -> dict[str, float]:
-        """The result of `metrics` as numbers, in the order of its first result. Raises UsageError."""
-        if not isinstance(found, Mapping) or not found:
-            what = "nothing" if found is None or isinstance(found, Mapping) else f"a {type(found).__name__}"
-            raise user_code.refusal("metrics", given, f'returns {what}; return numbers by name: {{"dice": dice}}')
-        if self._keys is None:
-            for key in found:
-                if not isinstance(key, str) or not key.strip() or not key.isprintable() or len(key) > LONGEST_NAME:
-                    why = f"has the key {key!r}; use a name of 1 to {LONGEST_NAME} printable characters"
-                    raise user_code.refusal("metrics", given, why)
-            _check_directions(given, list(found))
-            self._keys = list(found)
-        if set(found) != set(self._keys):
-            why = f"returns the keys {list(found)}, and before {self._keys}; return the same keys for every batch"
-            raise user_code.refusal("metrics", given, why)
-        return {key: _number(key, found[key], given) for key in self._keys}
+        is_ranked = bool(found) or has_classes or isinstance(self._settings.classifier, MatrixFactorisation)
+        if custom.loss is None or LOSS in self._keys or is_ranked and (for_interval or self._lacks_loss(cases)):
+            return found
+        try:
+            (loss,) = measured(LOSS, custom.loss).values()
+        except UsageError as error:
+            if not is_ranked:
+                raise
+            self._skips_loss = True
+            log.info("the evaluation has no loss, because there %s", str(error).splitlines()[0])
+            return found
+        _warn_of(LOSS, loss)
+        return found | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
 
-    def _name(self, key: str, given: Any, test: Source) -> str:
-        keys = self._keys or []
-        if key in keys:
-            return custom_name(key, _direction(key, given), ranks=key == keys[0])
-        has_ratings = isinstance(self._settings.classifier, MatrixFactorisation)
-        is_ranked = keys or has_ratings or task.has_classes(self._settings, test.sample_shape)
-        return LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True)
+    def _pass_over(self, error: UsageError) -> None:
+        """A classifier has its built-in metrics. Raises the error where the user has named the function."""
+        if user_code.optional("metrics") is None:
+            user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
+        else:
+            user_code.pass_over("metrics", error)
+        self._skips_metrics = True
 
+    def _named(self, statistics: dict[str, Statistic], given: Any, network: nn.Module) -> dict[str, Statistic]:
+        # The steps of a LightningModule have no attributes of their own.
+        owner, word = (network, type(network).__name__) if user_code.optional("metrics") is None else (given, "metrics")
+        better = {**self._known.better, **directions.stated(owner, self._keys)}
+        found = {}
+        for key in self._keys:
+            _warn_of(key, statistics[key])
+            name = custom_name(key, better.get(key) or directions.of_name(key, word), ranks=key == self._keys[0])
+            found[name] = statistics[key]
+        return found
 
-def _number(key: str, value: Any, given: Callable[..., Any]) -> float:
-    if isinstance(value, torch.Tensor | np.ndarray | np.generic):
-        if (count := int(np.prod(value.shape))) != 1:
-            raise user_code.refusal("metrics", given, f"returns {count} values as {key}; reduce them with .mean()")
-        value = value.item()
-    if not isinstance(value, int | float):
-        raise user_code.refusal("metrics", given, f"returns a {type(value).__name__} as {key}; return a number")
-    return float(value)
-
-
-def _check_directions(given: Any, keys: list[str]) -> None:
-    better = getattr(given, "better", {})
-    if not isinstance(better, Mapping) or any(word not in ("lower", "higher") for word in better.values()):
-        raise UsageError(f'your metrics.better is {better!r}; write {{"{keys[0]}": "lower"}} or "higher"')
-    if unknown := [key for key in better if key not in keys]:
-        raise UsageError(f"your metrics.better names {unknown[0]!r}, but the metrics are {keys}; use one of these")
+    def _lacks_loss(self, cases: Cases) -> bool:
+        """Whether the loss has failed on such cases, or they are far larger than those that it trains on."""
+        if self._skips_loss or cases.source.sample_shape:
+            return self._skips_loss
+        size_bytes = bytes_of(cases.source.items(cases.numbers[:1]))
+        return size_bytes > _LARGE_CASE_BYTES and size_bytes > 2 * bytes_of(self._train().items([0]))
 
 
-def _direction(key: str, given: Any) -> Better:
-    stated: Better | None = getattr(given, "better", {}).get(key)
-    if stated is not None:
-        return stated
-    # `valMSE`, `val_mse` and `val/mse` have the same words.
-    words = re.findall(r"[a-z0-9]+", f"{key} {re.sub(r'(?<=[a-z])(?=[A-Z])', ' ', key)}".casefold())
-    is_negated = not {"neg", "negative"}.isdisjoint(words) and not {"likelihood", "elbo"}.isdisjoint(words)
-    if is_negated or any(map(_LOWER.fullmatch, words)):
-        return "lower"
-    if not any(map(_HIGHER.fullmatch, words)):
-        user_code.warn(
-            f"your metric {key} is taken to be better when higher; state it with metrics.better = "
-            f'{{"{key}": "higher"}} or "lower"'
+def _warn_of(key: str, statistic: Statistic) -> None:
+    if isinstance(statistic, BatchMean):
+        user_code.warn(f"your {key} is a mean of batches, not its value on the whole part: {statistic.why}")
+    elif isinstance(statistic, PerCase) and 0 < statistic.left_out < len(statistic.values):
+        user_code.warn(f"your {key} is NaN for some cases; they are left out of its mean, and counted")
+
+
+class _Function:
+    """The user's `metrics` or `loss` as a `degan.metrics.whole_part.Function`.
+
+    Attributes:
+        keeps_outputs: whether a pass keeps the rows of outputs and targets, and else the items.
+    """
+
+    def __init__(
+        self, settings: Experiment, name: str, given: Any, network: nn.Module, source: Source, known: _Known
+    ) -> None:
+        self._name, self._given, self._network, self._source = name, given, network, source
+        self._known, self._keys = known, known.keys
+        self._device = next(network.parameters()).device
+        self._stateful = _stateful_in(network, given)
+        self._needs_gradients = False
+        self.is_loss = name == LOSS
+        self._of_batch = task.loss_of(settings, given) if self.is_loss else task.of_batch(settings, name, given)
+        self._of_outputs = None if self.is_loss else task.of_outputs(settings, name, given)
+        self.keeps_outputs = self._of_outputs is not None
+        self.fix = (
+            "add metrics that return one value for each case"
+            if self.is_loss
+            else "return one value for each case"
+            + ("" if self.keeps_outputs else ", or write metrics(outputs, targets), which keeps only these")
         )
-    return "higher"
+
+    @property
+    def may_be_padded(self) -> bool:
+        """Whether the outputs of batches may differ in length only because a `collate_fn` pads each."""
+        return self.keeps_outputs and user_code.optional("collate_fn") is not None
+
+    def items(self, numbers: np.ndarray) -> list[Any]:
+        return self._source.items(numbers)
+
+    def _collate(self, items: list[Any]) -> Any:
+        collated = self._source.collate(items)
+        is_raw = not self._source.sample_shape
+        return task.on_device(Batch(collated, torch.empty(0)) if is_raw else collated, is_raw, self._device)
+
+    def run(self, items: list[Any]) -> Pass:
+        try:
+            batch = self._collate(items)
+        except UsageError:
+            if len(items) == 1:
+                raise
+            raise UnequalError from None
+
+        if self._of_outputs is not None and self.keeps_outputs:
+            inputs, targets = task.inputs_and_targets(self._name, self._given, batch)
+            with torch.no_grad():
+                outputs = user_code.call("model", self._network, inputs)
+            with contextlib.suppress(UnequalError):
+                return OutputsPass.run(self._on_outputs, outputs, targets, len(items))
+            self.keeps_outputs = False
+            batch = self._collate(items)
+        return BatchPass.run(self._on_batch, self._network, self._collate, items, batch)
+
+    def _on_outputs(self, outputs: Any, targets: Any) -> Any:
+        """On the CPU, where scikit-learn needs them; else on the device, where the function may have tensors."""
+        assert self._of_outputs is not None, "the function takes outputs and targets"
+        try:
+            return self._fresh(functools.partial(self._of_outputs, outputs, targets), with_gradients=False)
+        except UsageError as error:
+            if self._device.type != "cpu":
+                with contextlib.suppress(UsageError):
+                    moved = task.on_device(Batch(outputs, targets), False, self._device)
+                    return self._fresh(functools.partial(self._of_outputs, *moved), with_gradients=False)
+            raise error
+
+    def _on_batch(self, batch: Any) -> Any:
+        """Without gradients, unless the function needs them: it may differentiate the outputs by the inputs."""
+        call = functools.partial(self._of_batch, self._network, batch)
+        try:
+            return self._fresh(call, self._needs_gradients)
+        except UsageError as error:
+            if not self._needs_gradients and isinstance(error.__context__, RuntimeError):
+                with contextlib.suppress(UsageError):
+                    result = self._fresh(call, with_gradients=True)
+                    self._needs_gradients = True
+                    return result
+            raise error
+
+    def _fresh(self, call: Callable[[], Any], with_gradients: bool) -> Any:
+        """A call that does not depend on the calls before it."""
+        if self._network.training:
+            self._network.eval()
+        for metric in self._stateful:
+            metric.reset()
+        with torch.set_grad_enabled(with_gradients):
+            result = call()
+        if not isinstance(result, Mapping):
+            return result
+        objects = {key: one for key, one in result.items() if task.is_stateful(one)}
+        computed = {key: user_code.call(self._name, one.compute) for key, one in objects.items()}
+        for key, one in objects.items():
+            one.reset()
+            if isinstance(is_higher := getattr(one, "higher_is_better", None), bool):
+                self._known.better[key] = "higher" if is_higher else "lower"
+        return {**result, **computed}
+
+    def values(self, result: Any, count: int) -> Values:
+        if self.is_loss:
+            return {LOSS: np.array(float(result.detach()))}
+        given = self._given
+        if not isinstance(result, Mapping) or not result:
+            what = "nothing" if result is None or isinstance(result, Mapping) else f"a {type(result).__name__}"
+            raise user_code.refusal("metrics", given, f'returns {what}; return numbers by name: {{"dice": dice}}')
+        for key in () if self._keys else result:
+            if not isinstance(key, str) or not key.strip() or not key.isprintable() or len(key) > LONGEST_NAME:
+                why = f"has the key {key!r}; use a name of 1 to {LONGEST_NAME} printable characters"
+                raise user_code.refusal("metrics", given, why)
+        if self._keys and set(result) != set(self._keys):
+            why = f"returns the keys {list(result)}, and before {self._keys}; return the same keys for every batch"
+            raise user_code.refusal("metrics", given, why)
+        values = {key: _numbers(key, result[key], count, given) for key in self._keys or result}
+        self._keys[:] = values
+        return values
+
+
+def _numbers(key: str, value: Any, count: int, given: Callable[..., Any]) -> np.ndarray:
+    """float64 () for a value of all cases, or (count,) for one of each. Raises UsageError."""
+    if isinstance(value, list | tuple) and value:
+        return np.concatenate([_numbers(key, one, 1, given).reshape(1) for one in value]).reshape(
+            _shape(key, (len(value),), count, given)
+        )
+    if isinstance(value, torch.Tensor):
+        value = value.detach().to("cpu", torch.float64).numpy()
+    if not isinstance(value, int | float | np.ndarray | np.generic) or np.asarray(value).dtype.kind not in "buif":
+        raise user_code.refusal("metrics", given, f"returns a {type(value).__name__} as {key}; return a number")
+    array = np.array(value, dtype=np.float64)
+    return array.reshape(_shape(key, array.shape, count, given))
+
+
+def _shape(key: str, shape: tuple[int, ...], count: int, given: Callable[..., Any]) -> tuple[int, ...]:
+    size = int(np.prod(shape))
+    if shape[:1] == (count,) and size == count:
+        return (count,)
+    if size != 1:
+        found = f"{' x '.join(map(str, shape))} values as {key} for {count} {'case' if count == 1 else 'cases'}"
+        raise user_code.refusal("metrics", given, f"returns {found}; return one number, or one for each case")
+    return ()
+
+
+def _stateful_in(network: nn.Module, given: Any) -> list[Any]:
+    """The objects of torchmetrics that a function may update: the network's, and those that it refers to."""
+    candidates = [*network.modules(), given, *getattr(getattr(given, "__self__", given), "__dict__", {}).values()]
+    if inspect.isfunction(given):
+        with contextlib.suppress(ValueError):  # A variable of its closure has no value yet.
+            variables = inspect.getclosurevars(given)
+            candidates += [*variables.nonlocals.values(), *variables.globals.values()]
+    for one in list(candidates):
+        candidates += one.values() if type(one) is dict else one if type(one) in (list, tuple) else ()
+    return [one for one in candidates if task.is_stateful(one)]

@@ -47,16 +47,20 @@ class Likeness:
 
     Attributes:
         pairs: after `measure`: the samples that are nearest to a training picture, then these pictures.
+        to_valid: after `measure`: the distance from the validation part; None without one.
     """
 
-    def __init__(self, network: Dinov2, train: Source, test: Source):
+    def __init__(self, network: Dinov2, train: Source, test: Source, valid: Source | None = None):
         self._network, self._train = network, train
         most = TRAINING if max(train.sample_shape[1:]) <= SMALL else LARGE_TRAINING
         self._chosen = np.random.default_rng(SEED).permutation(len(train))[:most]
         self._training = self._of_reals(train, self._chosen)
         self._held_out = self._of_reals(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
         self._usual = torch.cdist(self._held_out, self._training).min(dim=1).values
+        order = np.random.default_rng(SEED).permutation(len(valid or ()))[:HELD_OUT]
+        self._valid = None if valid is None else self._of_reals(valid, order)
         self.pairs: torch.Tensor | None = None
+        self.to_valid: float | None = None
 
     def _of_reals(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
         batches = np.array_split(numbers, math.ceil(len(numbers) / BATCH_SIZE))
@@ -88,6 +92,7 @@ class Likeness:
         features, limit = torch.cat(pieces), COPY * self._usual.median()
         copies = (torch.cdist(features, self._training).min(dim=1).values <= limit).double().mean()
         count, reals = len(features), torch.cat([self._held_out, self._training])
+        self.to_valid = None if self._valid is None else _distance(features, self._valid)
         border = min(count, len(reals) // 2)
         return {
             f"fd{count}_dinov2": _distance(features, self._training),

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +27,7 @@ from degan.metrics import classifier, frechet, measures
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.dinov2_metrics import Likeness
 from degan.metrics.measures import Evidence, Features
+from degan.metrics.metric import Metric
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
@@ -47,42 +48,15 @@ _FLOOR_SEED = 1009
 Sampler = Callable[[int], torch.Tensor]
 
 
-@dataclass(frozen=True)
-class Metric:
-    """One result.
-
-    Attributes:
-        name: with the sample count.
-        value: NaN where the samples are not finite (a diverged generator); a list by class.
-        seconds: the time of the metric, with the pass over the samples that metrics of one network share.
-        weights_sha256: of the Inception weights file, where the metric uses it.
-    """
-
-    name: str
-    value: float | list[float]
-    seconds: float
-    weights_sha256: str | None = None
-
-
-def deciding(metrics: Sequence[Metric]) -> Metric | None:
-    """The metric by which models are ranked; None without a distance, an accuracy or an error."""
-    by_name = {metric.name: metric for metric in metrics}
-    return by_name.get(table.deciding(by_name) or "")
-
-
-def score(metrics: Sequence[Metric]) -> float | None:
-    """The score of a checkpoint by `deciding`; the lowest is the best."""
-    metric = deciding(metrics)
-    if metric is None or isinstance(metric.value, list):
-        return None
-    return metric.value if table.is_lower_better(metric.name) else 1 - metric.value
-
-
 class Standard(NamedTuple):
-    """One network's features of the whole test set, and of as many training samples as there are generated ones."""
+    """One network's features of the whole test set, and of as many training samples as there are generated ones.
+
+    `valid` has those of the validation part, if there is one.
+    """
 
     reference: Features
     real: Features
+    valid: Features | None
 
 
 class Evaluator:
@@ -93,6 +67,7 @@ class Evaluator:
         inception: a weights file for the `fid{n}_inception` metrics (see `degan.metrics.inception`).
         device: where the feature networks run.
         train: the data set's training part, if the caller has loaded it; otherwise loaded when needed.
+        valid: the validation part, against which the metrics that rank are measured too.
 
     Attributes:
         count: of the generated samples that it measures.
@@ -109,6 +84,7 @@ class Evaluator:
         *,
         device: str | torch.device = "cpu",
         train: Source | None = None,
+        valid: Source | None = None,
     ) -> None:
         self._settings = settings
         self._device = torch.device(device)
@@ -125,12 +101,15 @@ class Evaluator:
         if self._dinov2 and train is not None and (len(train.sample_shape) != 3 or train.sample_shape[0] not in (1, 3)):
             raise DataError(f"run.metrics: fd_dinov2 needs images, but found {train.sample_shape}; leave it out")
         self._train = train
-        self.utility = UtilityEvaluator(settings, "" if train is None else train.data_digest)
+        # A distance needs a covariance.
+        self._valid = valid if valid is not None and len(valid) > 1 else None
+        self.utility = UtilityEvaluator(settings, "" if train is None else train.data_digest, valid)
         self._floors: dict[str, Metric] = {}
 
     @cached_property
     def _test(self) -> Source:
-        test = load(self._settings.data, self._settings.image_size, "test")
+        data = self._settings.data
+        test = load(data, self._settings.image_size, "train" if data.is_external else "test")
         if len(test) < 2:
             raise DataError(
                 f"the metrics cannot compare with {len(test)} test sample of {self._settings.data.name}; add some"
@@ -182,18 +161,21 @@ class Evaluator:
         if "utility" not in self._settings.run.metrics:
             return []
         began = time.perf_counter()
-        values = self.utility.measure(generator, shard, seed)
-        seconds = time.perf_counter() - began
-        return [Metric(name, value, 0.0 if place else seconds) for place, (name, value) in enumerate(values.items())]
+        first, *others = self.utility.measure(generator, shard, seed)
+        return [replace(first, seconds=time.perf_counter() - began), *others]
 
     def _measure(self, name: str, kind: Kind, network: Network, samples: Features | None, seen_s: float) -> Metric:
         """A metric of samples whose features have taken `seen_s`; NaN without features."""
-        began, value = time.perf_counter(), math.nan
-        if samples is not None:
-            function: Callable[[Evidence], float] = getattr(measures, kind.family)
-            value = float(function(Evidence(samples, self._standards[network].reference, self.classes)))
+        began, standard = time.perf_counter(), self._standards[network]
+        function: Callable[[Evidence], float] = getattr(measures, kind.family)
+
+        def against(reference: Features) -> float:
+            return math.nan if samples is None else float(function(Evidence(samples, reference, self.classes)))
+
+        value = against(standard.reference)
+        valid = against(standard.valid) if kind.is_principal and standard.valid is not None else None
         sha256 = self._inception.sha256 if self._inception is not None and network == "inception" else None
-        return Metric(name, value, seen_s + time.perf_counter() - began, sha256)
+        return Metric(name, value, seen_s + time.perf_counter() - began, sha256, valid=valid)
 
     def _floor(self, name: str, kind: Kind, network: Network) -> Metric:
         if name not in self._floors:
@@ -211,7 +193,8 @@ class Evaluator:
             return []
         began = time.perf_counter()
         values = self._likeness.measure(map(sample, self._batch_sizes(self.count)))
-        return [Metric(name, value, time.perf_counter() - began) for name, value in values.items()]
+        distance, *others = (Metric(name, value, time.perf_counter() - began) for name, value in values.items())
+        return [replace(distance, valid=self._likeness.to_valid), *others]
 
     def _batch_sizes(self, total: int) -> list[int]:
         """The counts in which so many samples are asked for."""
@@ -234,8 +217,9 @@ class Evaluator:
 
     @property
     def reference(self) -> frechet.Gaussian:
-        """The Gaussian of the test set's features, for a distance from what `fit` returns."""
-        return self._standards[self._networks[-1]].reference.gaussian
+        """The Gaussian by which a mixture is chosen: of the validation part's features, or else of the test part's."""
+        standard = self._standards[self._networks[-1]]
+        return (standard.valid or standard.reference).gaussian
 
     # --- features -------------------------------------------------------------------------------
 
@@ -253,11 +237,15 @@ class Evaluator:
         del self._test
         self._classifier = classifier.obtain(train).to(self._device)
         if self._dinov2 is not None:
-            self._likeness = Likeness(self._dinov2, train, test)
+            self._likeness = Likeness(self._dinov2, train, test, self._valid)
         chosen = np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]
-        everything = np.arange(len(test))
+        valid = self._valid
         return {
-            network: Standard(self._look_at(network, test, everything), self._look_at(network, train, chosen))
+            network: Standard(
+                self._look_at(network, test, np.arange(len(test))),
+                self._look_at(network, train, chosen),
+                None if valid is None else self._look_at(network, valid, np.arange(len(valid))),
+            )
             for network in self._networks
         }
 

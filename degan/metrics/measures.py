@@ -63,17 +63,21 @@ class Answers:
     Attributes:
         labels, predicted: int64 `(n,)`.
         is_right: bool `(n,)`; false where a logit is not finite.
-        total_loss: the sum of the cross entropies, in nats.
-        classes: of the data set.
         scores: float64 `(n, classes)`, the logarithm of each class's probability.
     """
 
     labels: np.ndarray
     predicted: np.ndarray
     is_right: np.ndarray
-    total_loss: float
-    classes: int
     scores: np.ndarray
+
+    @property
+    def classes(self) -> int:
+        return int(self.scores.shape[1])
+
+    def at(self, places: np.ndarray) -> Answers:
+        """The answers at these places."""
+        return Answers(self.labels[places], self.predicted[places], self.is_right[places], self.scores[places])
 
 
 # --- of a generator -----------------------------------------------------------------------------------
@@ -133,7 +137,7 @@ def accuracy(answers: Answers) -> float:
 
 def loss(answers: Answers) -> float:
     """The mean cross entropy, in nats."""
-    return answers.total_loss / len(answers.labels)
+    return float(-answers.scores[np.arange(len(answers.labels)), answers.labels].mean())
 
 
 def accuracy_by_class(answers: Answers) -> list[float]:

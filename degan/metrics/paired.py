@@ -1,63 +1,136 @@
-"""The difference between two accuracies on the same test samples, with its 95% confidence interval.
+"""The difference between two models on the same cases, with a 95% interval in which each patient counts once.
 
-The interval is a t interval of the paired differences, with three adjustments:
+For a mean over cases it is a t interval of the patients' summed differences. For any other metric the patients are
+resampled, the same ones for both models. Its variance is the larger of the bootstrap's and the jackknife's, and it
+contains the bootstrap's percentile interval. The degrees of freedom fall where few patients carry the variance, as
+with rare events (Satterthwaite's approximation).
 
-* Two pseudo-observations, one in favour of each side, keep it wide where few samples differ. Without them two test
-  samples could prove a gain.
-* The samples of one person are not independent, so they count as one observation.
-* Where both sides were trained with several seeds, the variance between the seeds is added. The degrees of freedom are
-  then those of Welch and Satterthwaite.
+Both have two pseudo-observations of the usual size of a difference, one in favour of each model. They keep the interval
+wide where few patients differ, or all alike. Where both sides were trained with several seeds, the variance between the
+seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 from scipy.special import stdtrit
 
-from degan.storage.runs.verdict import CONFIDENCE, Comparison
+from degan.metrics.rows import WholeSet
+from degan.storage.runs.verdict import CONFIDENCE
+
+# With fewer patients even a difference in the same direction for all of them has a chance above 5%.
+LEAST_PATIENTS = 6
+RESAMPLES = 400
+# The jackknife leaves out groups of patients where there are more.
+_MOST_GROUPS = 100
+# A metric that needs an event is undefined in more resamples than this with fewer than five patients who have one.
+_MOST_UNDEFINED = 0.01
+_SEED = 1021
 
 
-def compare(alone: np.ndarray, together: np.ndarray, people: np.ndarray | None = None) -> Comparison:
-    """Compare two classifiers by the test samples that each gets right.
+class Interval(NamedTuple):
+    """The bounds of a difference; `doubt` says why the data cannot show one, and the bounds then include zero."""
+
+    low: float
+    high: float
+    doubt: str = ""
+
+
+def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None) -> Interval:
+    """The interval of the difference of two means over cases.
 
     Args:
-        alone, together: bool `(seeds, n)`, n > 0; a row for each training.
-        people: integers `(n,)`, the person of each sample; None for independent samples.
+        alone, together: finite `(seeds, n)`, n > 0; a row for each training.
+        patients: integers `(n,)`; None for independent cases.
     """
     differences = together.astype(np.float64) - alone
     seeds, count = differences.shape
-    _, person = np.unique(np.arange(count) if people is None else people, return_inverse=True)
-    sums, sizes = np.bincount(person, differences.mean(axis=0)), np.bincount(person)
+    _, patient = np.unique(np.arange(count) if patients is None else patients, return_inverse=True)
+    sums, sizes = np.bincount(patient, differences.mean(axis=0)), np.bincount(patient)
     observations, size = len(sizes), sizes.mean()
 
-    sums, sizes = np.append(sums, [size, -size]), np.append(sizes, [size, size])
+    usual = _usual(differences[differences != 0], alone)
+    sums, sizes = np.append(sums, [usual * size, -usual * size]), np.append(sizes, [size, size])
     centre = sums.sum() / sizes.sum()
+    # A large patient pulls the centre towards itself, which hides a part of its residual.
+    residuals = (sums - sizes * centre) * (sizes.sum() - size) / (sizes.sum() - sizes)
+    effective = observations * size**2 / np.square(sizes[:-2]).mean()
     # (variance, degrees of freedom)
-    terms = [(np.square(sums - sizes * centre).sum() / sizes.sum() ** 2, max(1, observations - 1))]
+    terms = [(np.square(residuals).sum() / sizes.sum() ** 2, max(1.0, effective - 1))]
     if seeds > 1:
         terms.append((differences.mean(axis=1).var(ddof=1) / seeds, seeds - 1))
 
     variance = sum(term for term, _ in terms)
-    freedom = variance**2 / sum(term**2 / degrees for term, degrees in terms)
-    margin = stdtrit(freedom, (1 + CONFIDENCE) / 2) * math.sqrt(variance)
-    return Comparison(
-        samples=count,
-        alone=float(alone.mean()),
-        together=float(together.mean()),
-        low=max(-1.0, float(centre - margin)),
-        high=min(1.0, float(centre + margin)),
-    )
+    margin = _margin(variance, variance**2 / sum(term**2 / degrees for term, degrees in terms))
+    return _doubted(centre - margin, centre + margin, _too_few(observations))
 
 
-def margin_of_mean(differences: np.ndarray, sizes: np.ndarray) -> float:
-    """Half the width of the t interval of a weighted mean of paired differences, each batch one observation.
+def of_wholes(
+    alone: WholeSet, together: WholeSet, patients: np.ndarray, tick: Callable[[], None] = lambda: None
+) -> Interval:
+    """The interval of the difference of any metric, whose two values are finite.
 
     Args:
-        differences: finite, `(batches,)`, at least two.
-        sizes: the number of samples of each batch.
+        patients: integers `(n,)`.
+        tick: called before each resample; may raise to end the work.
     """
-    weights, count = sizes / sizes.sum(), len(sizes)
-    variance = np.square(weights * (differences - weights @ differences)).sum() * count / (count - 1)
-    return float(stdtrit(count - 1, (1 + CONFIDENCE) / 2) * math.sqrt(variance))
+    random, difference = np.random.default_rng(_SEED), together.value - alone.value
+    _, patient = np.unique(patients, return_inverse=True)
+    count, everybody = int(patient.max()) + 1, np.arange(len(patient))
+
+    def difference_on(places: np.ndarray) -> float:
+        tick()
+        found = together.on(places) - alone.on(places) if len(places) else math.nan
+        return found if math.isfinite(found) else math.nan
+
+    weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
+    resampled = np.array([difference_on(np.repeat(everybody, times[patient])) for times in weights])
+    undefined, resampled = np.isnan(resampled).mean(), resampled[~np.isnan(resampled)]
+    variance, freedom = (resampled.var() if len(resampled) else 0.0) * count / max(1, count - 1), max(1.0, count - 1)
+
+    if not (alone.is_random or together.is_random):
+        group = (random.permutation(count) % _MOST_GROUPS)[patient]
+        left_out = np.array([difference_on(everybody[group != number]) for number in range(group.max() + 1)])
+        left_out = left_out[~np.isnan(left_out)]
+        squares = np.square(left_out - left_out.mean()) if len(left_out) else left_out
+        if squares.sum() > 0:
+            variance = max(variance, squares.sum() * (len(squares) - 1) / len(squares))
+            freedom = min(freedom, 2 * squares.sum() ** 2 / np.square(squares).sum())
+
+    # As in `of_means`, with each patient's difference known only by its mean and its variance.
+    usual = _usual(np.sqrt([difference**2 + count * variance]), np.array([alone.value]))
+    centre = difference * count / (count + 2)
+    spread = count**2 * variance + count * (difference - centre) ** 2 + 2 * (usual**2 + centre**2)
+    margin = _margin(spread / (count + 2) ** 2, freedom)
+    tails = np.quantile(resampled, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2]) if len(resampled) else [0.0, 0.0]
+
+    doubt = _too_few(count)
+    if not doubt and undefined > _MOST_UNDEFINED:
+        doubt = f"too few patients have an event; the metric is undefined in {undefined:.0%} of the resamples"
+    return _doubted(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
+
+
+def _usual(differences: np.ndarray, values: np.ndarray) -> float:
+    """The usual size of a difference; where there is none, that of a value. It is 1 for right and wrong answers."""
+    for sizes in (differences, values[values != 0].astype(np.float64)):
+        if sizes.any():
+            return math.sqrt(np.square(sizes).mean())
+    return 1.0
+
+
+def _margin(variance: float, freedom: float) -> float:
+    return float(stdtrit(freedom, (1 + CONFIDENCE) / 2) * math.sqrt(variance))
+
+
+def _too_few(patients: int) -> str:
+    if patients >= LEAST_PATIENTS:
+        return ""
+    return f"too few test patients ({patients}); a difference needs at least {LEAST_PATIENTS} to show"
+
+
+def _doubted(low: float, high: float, doubt: str) -> Interval:
+    return Interval(float(min(low, 0.0) if doubt else low), float(max(high, 0.0) if doubt else high), doubt)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -11,12 +12,15 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from torch import nn
 
 from degan.data.base import Batch, Source, at_once
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics import measures, utility
 from degan.metrics.classifier import reduce
+from degan.metrics.metric import Metric
+from degan.metrics.rows import Cases
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.training.random_generators import seeded
@@ -57,43 +61,47 @@ class UtilityEvaluator:
 
     Args:
         digest: of the dataset as the training has read it; "" where that is unknown.
+        valid: the validation part; None without one.
     """
 
-    def __init__(self, settings: Experiment, digest: str = ""):
-        self._settings, self._digest = settings, digest
-        self._alone: weakref.WeakKeyDictionary[Shard, dict[int, np.ndarray]] = weakref.WeakKeyDictionary()
+    def __init__(self, settings: Experiment, digest: str = "", valid: Source | None = None):
+        self._settings, self._digest, self._valid = settings, digest, valid
+        self._alone: weakref.WeakKeyDictionary[Shard, dict[int, nn.Module]] = weakref.WeakKeyDictionary()
 
     @cached_property
     def test(self) -> Source:
         """The test part. Raises DataError: it cannot be read, or the data has changed."""
+        data = self._settings.data
         with _undisturbed():
-            test = load(self._settings.data, self._settings.image_size, "test")
+            test = load(data, self._settings.image_size, "train" if data.is_external else "test")
         test.check_unchanged(self._digest)
         return test
 
-    def measure(self, generator: Conditional, shard: Shard | None, seed: int = 0) -> dict[str, float | list[float]]:
-        """The metrics by name; NaN where a sample is not finite.
+    def measure(self, generator: Conditional, shard: Shard | None, seed: int = 0) -> list[Metric]:
+        """The metrics; NaN where a sample is not finite.
 
         Args:
             shard: the worker's real data, for the same classifier beside; None where the generator is no worker's.
             seed: of the latents.
         """
         samples = self._draw(generator, self._per_class(generator), seed)
-        is_right = None if samples is None else self._is_right(samples, 0)
-        values = self._accuracies(table.UTILITY.key, is_right)
-        if shard is not None:
-            values |= self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0))
-        return values
+        network = None if samples is None else self._trained(samples, 0)
+        overall, by_class = self._accuracies(table.UTILITY.key, network)
+        if self._valid is not None:
+            valid = math.nan if network is None else float(self.is_right(network, self._valid).mean())
+            overall = dataclasses.replace(overall, valid=valid)
+        of_reals = [] if shard is None else self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0))
+        return [overall, by_class, *of_reals]
 
-    def alone(self, shard: Shard, seed: int) -> np.ndarray:
-        """Which test samples the classifier gets right after training on the shard, bool `(n,)`."""
+    def alone(self, shard: Shard, seed: int) -> nn.Module:
+        """The classifier after training on the shard."""
         known = self._alone.setdefault(shard, {})
         if seed not in known:
-            known[seed] = self._is_right(self._read(shard), seed)
+            known[seed] = self._trained(self._read(shard), seed)
         return known[seed]
 
-    def together(self, shard: Shard, generator: Conditional, seed: int) -> np.ndarray | None:
-        """As `alone`, after training on the shard and on samples; None where a sample is not finite."""
+    def together(self, shard: Shard, generator: Conditional, seed: int) -> nn.Module | None:
+        """The classifier after training on the shard and on samples; None where a sample is not finite."""
         real = self._read(shard)
         # A large shard must not drown the classes that only the samples have.
         like_real = min(len(real.labels) // len(real.labels.unique()), _SEEN // len(generator.classes))
@@ -101,20 +109,26 @@ class UtilityEvaluator:
         if made is None:
             return None
         both = Batch(torch.cat([real.samples, made.samples]), torch.cat([real.labels, made.labels]))
-        return self._is_right(both, seed)
+        return self._trained(both, seed)
 
-    def _accuracies(self, name: str, is_right: np.ndarray | None) -> dict[str, float | list[float]]:
-        classes = len(self.test.classes)
-        if is_right is None:
-            return {name: math.nan, name + table.BY_CLASS: [math.nan] * classes}
-        by_class = measures.mean_by_class(is_right, self.test.labels, classes)
-        return {name: float(is_right.mean()), name + table.BY_CLASS: by_class}
+    def is_right(self, network: nn.Module, part: Source) -> np.ndarray:
+        """Which samples of a part a classifier gets right, bool `(n,)`."""
+        predicted = [utility.predict(network, some) for some in self._chunks(part.take, np.arange(len(part)))]
+        return np.asarray(np.concatenate(predicted) == part.labels)
 
-    def _is_right(self, data: Batch, seed: int) -> np.ndarray:
-        test = self.test
-        network = utility.train(data.samples, data.labels, len(test.classes), seed)
-        predicted = [utility.predict(network, some) for some in self._chunks(test.take, np.arange(len(test)))]
-        return np.asarray(np.concatenate(predicted) == test.labels)
+    def _trained(self, data: Batch, seed: int) -> nn.Module:
+        return utility.train(data.samples, data.labels, len(self.test.classes), seed)
+
+    def _accuracies(self, name: str, network: nn.Module | None) -> list[Metric]:
+        test, classes = self.test, len(self.test.classes)
+        is_right = np.full(len(test), math.nan) if network is None else self.is_right(network, test)
+        counts = Cases(test, np.arange(len(test))).counts
+        of_classes = {"classes": list(test.classes), "counts": np.bincount(test.labels, minlength=classes).tolist()}
+        by_class = measures.mean_by_class(is_right, test.labels, classes)
+        return [
+            Metric(name, float(is_right.mean()), 0.0, details=counts),
+            Metric(name + table.BY_CLASS, by_class, 0.0, details=counts | of_classes),
+        ]
 
     @staticmethod
     def _per_class(generator: Conditional) -> int:

@@ -13,6 +13,9 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+# A larger frozen base is not copied for an evaluation.
+_MOST_FROZEN_BYTES = 2**29
+
 
 @contextlib.contextmanager
 def evaluating(network: nn.Module) -> Iterator[nn.Module]:
@@ -42,6 +45,29 @@ def restored(network: nn.Module) -> Iterator[None]:
                     one.data = before if torch.equal(before.to(one), one) else one.detach().to(before)
                 if one.requires_grad != needs_gradient:
                     one.requires_grad_(needs_gradient)
+
+
+@contextlib.contextmanager
+def unchanged(network: nn.Module) -> Iterator[None]:
+    """As `restored`, and afterwards parameters and buffers also have the values of before."""
+    frozen_bytes = sum(one.nbytes for one in network.parameters() if not one.requires_grad)
+    copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MOST_FROZEN_BYTES]
+    values = [(one, one.data, one.detach().clone()) for one in (*copied, *network.buffers())]
+    # A module may replace a buffer or a parameter instead of writing into it.
+    owners = [(owned, dict(owned.items())) for one in network.modules() for owned in (one._buffers, one._parameters)]
+    try:
+        with restored(network):
+            yield
+    finally:
+        for owned, before in owners:
+            for name, tensor in before.items():
+                if name not in owned or owned[name] is not tensor:
+                    owned[name] = tensor  # type: ignore[assignment]
+        for tensor, memory, value in values:
+            tensor.data = memory
+            # Also a buffer that `expand` has made can be compared, but not written.
+            if value.layout != torch.strided or not torch.equal(memory, value):
+                memory.copy_(value)
 
 
 def _tensors(network: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

@@ -4,6 +4,7 @@
 | --- | --- |
 | `training_step` | the loss |
 | `validation_step`, else `test_step` | the metrics: what it logs, else what it returns |
+| `on_validation_epoch_end`, `on_test_epoch_end` | more metrics, in a module that has objects of torchmetrics |
 | `configure_optimizers` | the optimiser and its schedulers |
 
 The user's functions `loss`, `metrics` and `optimiser` come before these methods. Each part of the module that is left
@@ -68,9 +69,16 @@ def functions(network: nn.Module) -> tuple[Function | None, Function | None, Fun
     measuring = next((name for name in (VALIDATION, TEST) if name in methods), None)
     return (
         _loss(methods[TRAINING]),
-        _metrics(measuring, methods[measuring]) if measuring else None,
+        _metrics(measuring, methods[measuring], methods.get(_epoch_end(network, methods))) if measuring else None,
         _optimiser(methods[OPTIMISERS]) if OPTIMISERS in methods else None,
     )
+
+
+def _epoch_end(network: nn.Module, methods: Mapping[str, Function]) -> str:
+    """The name of the hook that computes the module's objects of torchmetrics; "" without such objects."""
+    if not any(hasattr(one, "update") and hasattr(one, "compute") for one in network.modules() if one is not network):
+        return ""
+    return "on_validation_epoch_end" if VALIDATION in methods else "on_test_epoch_end"
 
 
 def _methods(network: nn.Module) -> dict[str, Function]:
@@ -106,7 +114,7 @@ def check(role: str, network: nn.Module, batch: Any = None) -> None:
         cause = str(error).splitlines()[0]
         user_code.warn(f"{cause}. Your classifier trains without its {TRAINING} and {OPTIMISERS}")
     else:
-        _name_unused(methods)
+        _name_unused({name: one for name, one in methods.items() if name != _epoch_end(network, methods)})
 
 
 def _try(network: nn.Module, methods: Mapping[str, Function], batch: Any) -> None:
@@ -154,21 +162,19 @@ def _stepping(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[A
     )
 
     def step(model: nn.Module, batch: Any) -> tuple[Any, dict[str, Any]]:
-        with _logged(model, is_averaged=name != TRAINING) as logged:
+        with _logged(model) as logged:
             return user_code.call(name, method, model, batch, *([next(indices)] if takes_index else [])), logged
 
     return step
 
 
 @contextlib.contextmanager
-def _logged(model: nn.Module, is_averaged: bool) -> Iterator[dict[str, Any]]:
+def _logged(model: nn.Module) -> Iterator[dict[str, Any]]:
     """A context that collects the values of `self.log` and `self.log_dict`."""
     logged: dict[str, Any] = {}
 
-    def log(name: str, value: Any, *_: Any, reduce_fx: Any = "mean", **__: Any) -> None:
+    def log(name: str, value: Any, *_: Any, **__: Any) -> None:
         logged[name] = value
-        if is_averaged and reduce_fx not in ("mean", "avg", torch.mean):
-            user_code.warn(f"degan averages your {name} over the test batches, and does not use its reduce_fx")
 
     def log_dict(dictionary: Mapping[str, Any], *_: Any, **options: Any) -> None:
         for name, value in dictionary.items():
@@ -208,14 +214,22 @@ def _loss(method: Function) -> Function:
     return _in_place_of(method, loss)
 
 
-def _metrics(name: str, method: Function) -> Function:
+def _metrics(name: str, method: Function, epoch_end: Function | None) -> Function:
+    """A call is one validation epoch of one batch, so every value is that of all cases of the batch."""
     step = _stepping(name, method)
 
     def metrics(model: nn.Module, batch: Any) -> Any:
         result, logged = step(model, batch)
         returned = result if isinstance(result, Mapping) else {"val_loss": result}
-        values = {key: _of_batch(key, one) for key, one in logged.items()}
-        values = values or {key: one for key, one in returned.items() if _is_number(one)}
+        if epoch_end is not None:
+            with _logged(model) as at_end:
+                try:
+                    user_code.call(epoch_end.__name__, epoch_end, model)
+                except UsageError as error:
+                    # It may go on to use the Trainer.
+                    user_code.warn(f"{str(error).splitlines()[0]}; what it logs after that is not measured")
+            logged |= at_end
+        values = logged or {key: one for key, one in returned.items() if _is_number(one)}
         if values:
             return values
         user_code.warn(f"your {name} logs no value, so the loss is the metric; call self.log in it")
@@ -227,17 +241,6 @@ def _metrics(name: str, method: Function) -> Function:
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) or isinstance(value, torch.Tensor) and not value.dim()
-
-
-def _of_batch(name: str, value: Any) -> Any:
-    """A logged value; for an object of torchmetrics its value on this batch."""
-    if not isinstance(value, nn.Module):
-        return value
-    metric: Any = value
-    user_code.warn(f"degan averages your {name} over the test batches; it does not compute it on all samples at once")
-    computed = metric.compute()
-    metric.reset()
-    return computed
 
 
 def _optimiser(method: Function) -> Function:

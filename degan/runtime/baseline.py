@@ -2,16 +2,17 @@
 
 | run | alone | together |
 | --- | --- | --- |
-| any task | the same network, from the same weights, on as many batches of the worker's shard | the run's model |
+| any task | the model of `degan.runtime.alone_training` | the run's final model |
 | conditional GAN | the classifier of `degan.metrics.utility` on the shard | the same on the shard and on samples |
 
-Both are tested on the worker's held-out data. Nothing here talks to a peer, or changes the worker's learner or shard.
+Both are tested on the worker's held-out data, and on that of every site where all sites are on this machine. Nothing
+here talks to a peer, or changes the worker's learner or shard.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,31 +20,28 @@ import msgspec
 import numpy as np
 import torch
 
-from degan.data.base import Source
+from degan import user_code
 from degan.data.shard import Shard
-from degan.errors import DivergedError
+from degan.errors import DivergedError, UsageError
 from degan.metrics import measures, paired
-from degan.metrics.accuracy import TaskEvaluator
+from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, WholeSet
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
+from degan.models.evaluating import evaluating
 from degan.research.one_shot import student
-from degan.runtime.training import Training
+from degan.runtime import alone_training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import metrics
-from degan.storage.runs.verdict import LARGEST, Comparison, OfClass, Verdict
-from degan.training import initial_weights
-from degan.training.random_generators import OwnGenerator
-from degan.training.schedule import share
-from degan.training.task_learner import TaskLearner
-from degan.utils.seeds import spawn_seed
+from degan.storage.runs import attendance, metrics
+from degan.storage.runs.records import number
+from degan.storage.runs.verdict import LARGEST, AtSite, Comparison, OfClass, Verdict
+from degan.training.names import CLASSIFIER
 
 # The seed of the small classifier moves its accuracy by points, so one training of each side proves little.
 SEEDS = 3
-
-# A small test part is cut into so many batches, of two samples or more, to have observations for an interval.
-LEAST_BATCHES = 8
+NO_TEST = "it has no test data; add some, or evaluate the model at a site that has"
 
 
 def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | None = None) -> str:
@@ -66,6 +64,7 @@ class Judge:
     """Computes the verdict of one worker, for settings of which `why_not` says nothing.
 
     Attributes:
+        settings: with the worker's data.
         home: the worker's folder.
         step: of the model.
         shard: the worker's, at the position that its training has reached.
@@ -81,17 +80,28 @@ class Judge:
 
     def of_generator(self, generator: Conditional, evaluator: UtilityEvaluator) -> Verdict:
         """Raises DataError: the data cannot be read."""
+        if not len(evaluator.test):
+            return self._none(NO_TEST)
         alone, together = [], []
         for seed in range(SEEDS):
             self.progress(seed / SEEDS)
-            is_right = evaluator.together(self.shard, generator, seed)
-            if is_right is None:
+            network = evaluator.together(self.shard, generator, seed)
+            if network is None:
                 return self._none("the generator's samples are not finite; lower the learning rates")
-            together.append(is_right)
+            together.append(network)
             self.progress((seed + 0.5) / SEEDS)
             alone.append(evaluator.alone(self.shard, seed))
-        test = evaluator.test
-        return self._compared(np.stack(alone), np.stack(together), test, np.arange(len(test)))
+
+        def answers(at: UtilityEvaluator) -> list[np.ndarray]:
+            return [np.stack([at.is_right(network, at.test) for network in side]) for side in (alone, together)]
+
+        def at_site(settings: Experiment) -> tuple[int, list[float]]:
+            at = UtilityEvaluator(settings)
+            return len(at.test), [float(side.mean()) for side in answers(at)] if len(at.test) else []
+
+        of_alone, of_together = answers(evaluator)
+        verdict = self._by_accuracy(of_alone, of_together, Cases(evaluator.test, np.arange(len(evaluator.test))))
+        return msgspec.structs.replace(verdict, sites=list(self._at_sites(at_site)))
 
     def of_task(self, network: torch.nn.Module, evaluator: TaskEvaluator, device: torch.device) -> Verdict:
         """Raises UsageError: the data or a one-shot run's student cannot be read.
@@ -100,92 +110,138 @@ class Judge:
             network: the worker's, in evaluation mode.
             device: of the training alone.
         """
-        batches = self.shard.drawn // self.settings.data.batch_size
-        if not batches:
-            return self._none("it has trained on no batch, so there is no training alone to compare with")
-        learner = TaskLearner(self.settings, evaluator.sample_shape, evaluator.classes, device)
-        if self.settings.init_from:
-            initial_weights.load(learner, self.settings, self.worker, self.shard.source.class_names)
-
         if isinstance(self.settings.mode, OneShot):
             # The worker's own classifier is a teacher, which has trained alone.
             best = student.load_best(self.settings, self.home, evaluator.sample_shape, evaluator.classes)
             if best is None:
                 return self._none("it has trained no student; see mode.students")
             network = best
-        name = next(filter(metrics.is_custom, evaluator.by_batch(network, evaluator.batches()[:1])), None)
-        if name and len(evaluator.chosen) < 4:
-            return self._none("an interval needs at least four test samples; add some")
 
+        together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
+        reason = NO_TEST if together is None else _unfit(together, "together")
+        if reason and not self.settings.data.site_roots:
+            return self._none(reason)
+
+        took_part = attendance.size(attendance.read(self.home, self.settings.run.log_every).took_part)
         try:
-            self._train_alone(learner, batches)
+            alone = alone_training.train(
+                self.settings, self.worker, self.shard, self.step, took_part, evaluator, device, self.progress
+            )
         except DivergedError:
             return self._none("the training alone has diverged; lower optimiser.lr")
-        if name:
-            verdict = learner.measure(lambda own: self._by_metric(name, own, network, evaluator))
+
+        with evaluating(alone.learner.modules[CLASSIFIER]) as lone:
+
+            def at_site(settings: Experiment) -> tuple[int, list[float]]:
+                at = TaskEvaluator(settings)
+                rows = [at.rows(model, at.test) for model in (lone, network) if len(at.test)]
+                return len(at.test), [next(iter(one.statistics.values())).value for one in rows]
+
+            if together is None or reason:
+                verdict = self._none(reason)
+            else:
+                of_alone = evaluator.rows(lone, evaluator.test, for_interval=True)
+                with evaluator.isolated(lone, network):
+                    verdict = self._compared(of_alone, together)
+            sites = list(self._at_sites(at_site))
+        return msgspec.structs.replace(verdict, batches=alone.batches, best_batches=alone.best_batches, sites=sites)
+
+    def _at_sites(self, measure: Callable[[Experiment], tuple[int, list[float]]]) -> Iterator[AtSite]:
+        """Both models on each site's test data; `measure` gives the number of cases, and their values if any."""
+        for worker in range(len(self.settings.data.site_roots)):
+            self.progress(1.0)
+            try:
+                cases, values = measure(self.settings.at_site(worker))
+            except (UsageError, ValueError) as error:
+                user_code.warn(f"no model is tested on the data of worker {worker}: {str(error).splitlines()[0]}")
+                continue
+            alone, together = map(number, values) if values else (None, None)
+            yield AtSite(worker, cases, alone, together)
+
+    def _compared(self, alone: Rows, together: Rows) -> Verdict:
+        """The verdict by the metric that ranks."""
+        if reason := _unfit(alone, "alone"):
+            return self._none(reason)
+        (name, first), (_, second) = (next(iter(rows.statistics.items())) for rows in (alone, together))
+        if not metrics.is_custom(name):
+            assert alone.answers is not None and together.answers is not None, "the other metrics are of classifiers"
+            return self._by_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
+
+        kind, patients = metrics.kind_of(name), alone.cases.patients
+        assert not isinstance(first, BatchMean) and not isinstance(second, BatchMean), "`_unfit` has checked both"
+        if isinstance(first, PerCase) and isinstance(second, PerCase):
+            # A case that is left out on one side only would make the two means those of different cases.
+            is_kept = ~np.isnan(first.values + second.values)
+            if not is_kept.any():
+                return self._none(f"no test case has a value of {kind.word} with both models; look at your function")
+            first, second, patients = PerCase(first.values[is_kept]), PerCase(second.values[is_kept]), patients[is_kept]
+            interval = paired.of_means(first.values[None], second.values[None], patients)
         else:
-            with torch.no_grad():
-                alone, together = (evaluator.answers(one).is_right[None] for one in (learner.logits, network))
-            verdict = self._compared(alone, together, evaluator.test, evaluator.chosen)
-        return verdict if verdict.why_not else msgspec.structs.replace(verdict, batches=batches)
-
-    def _by_metric(
-        self, name: str, alone: torch.nn.Module, together: torch.nn.Module, evaluator: TaskEvaluator
-    ) -> Verdict:
-        """The verdict by a metric of the user's. Its values are an evaluation's, also where the batches are cut."""
-        kind, usual = metrics.kind_of(name), evaluator.batches()
-        small = evaluator.batches(min(LEAST_BATCHES, len(evaluator.chosen) // 2))
-        values = np.array([evaluator.by_batch(network, usual)[name] for network in (alone, together)])
-        observed = values
-        if len(small) > len(usual):
-            observed = np.array([evaluator.by_batch(network, small)[name] for network in (alone, together)])
-        if not all((np.abs(some) < math.sqrt(LARGEST)).all() for some in (values, observed)):
-            return self._none(f"{kind.word} is not finite on some test batches; look at your function")
-
-        first, second = np.average(values, axis=1, weights=[len(batch) for batch in usual]).tolist()
-        margin = paired.margin_of_mean(observed[1] - observed[0], np.array([len(batch) for batch in small]))
-        low, high = second - first - margin, second - first + margin
-        overall = Comparison(len(evaluator.chosen), first, second, low, high, kind.word, kind.better)
+            interval = paired.of_wholes(_whole(first), _whole(second), patients, lambda: self.progress(1.0))
+        overall = Comparison(
+            samples=len(patients),
+            alone=first.value,
+            together=second.value,
+            low=max(-LARGEST, interval.low),
+            high=min(LARGEST, interval.high),
+            metric=kind.word,
+            better=kind.better,
+            patients=len(np.unique(patients)),
+            left_out=len(alone.cases) - len(patients),
+            doubt=interval.doubt,
+        )
         return Verdict(step=self.step, overall=overall)
 
-    def _train_alone(self, learner: TaskLearner, batches: int) -> None:
-        """Train as the local mode does, with the run's schedule of learning rates spread over the batches."""
-        settings, shard = msgspec.structs.replace(self.settings, mode=Local()), self.shard.rewound()
-        # Workers that are threads of one process take turns after each batch.
-        generator = OwnGenerator(spawn_seed(settings.seed, "global", self.worker), learner.device)
-        learner.wrap(generator.hold)
-        generator.hold(shard)
-        learner.adapt_to(shard)
-
-        training = Training(settings, learner, lambda line: None)
-        for batch in range(1, batches + 1):
-            self.progress((batch - 1) / batches)
-            step = min(math.ceil(batch * self.step / batches), settings.run.steps)
-            learner.scale_rates(share(settings.optimiser, step, settings.run.steps))
-            training.begin(shard.next_batch)
-            training.train()
-            training.end()
-
-    def _compared(self, alone: np.ndarray, together: np.ndarray, test: Source, chosen: np.ndarray) -> Verdict:
-        """The verdict of the answers, bool `(seeds, n)`, to the chosen test samples."""
-        labels, classes = test.labels[chosen], len(test.classes)
-        people = chosen if test.groups is None else test.groups[chosen]
-        trained, tested = (np.bincount(some, minlength=classes).tolist() for some in (self.shard.labels, labels))
+    def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
+        """The verdict of the answers to the cases, bool `(seeds, n)`."""
+        labels, names = cases.labels, cases.source.classes
+        trained, tested = (np.bincount(some, minlength=len(names)).tolist() for some in (self.shard.labels, labels))
         accuracies = [
-            [None if math.isnan(value) else value for value in measures.mean_by_class(side.mean(0), labels, classes)]
+            [None if math.isnan(value) else value for value in measures.mean_by_class(side.mean(0), labels, len(names))]
             for side in (alone, together)
         ]
 
-        is_own, own = self.shard.holds(classes)[labels], None
+        is_own, own = self.shard.holds(len(names))[labels], None
         if is_own.any() and not is_own.all():
-            own = paired.compare(alone[:, is_own], together[:, is_own], people[is_own])
+            own = of_accuracies(alone[:, is_own], together[:, is_own], cases.patients[is_own])
         return Verdict(
             step=self.step,
-            overall=paired.compare(alone, together, people),
+            overall=of_accuracies(alone, together, cases.patients),
             own=own,
-            classes=[OfClass(*row) for row in zip(test.classes, trained, tested, *accuracies, strict=True)],
+            classes=[OfClass(*row) for row in zip(names, trained, tested, *accuracies, strict=True)],
             seeds=len(alone),
         )
 
     def _none(self, reason: str) -> Verdict:
         return Verdict(step=self.step, why_not=reason)
+
+
+def of_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray) -> Comparison:
+    """Compare two classifiers by the cases that each gets right, bool `(seeds, n)`."""
+    interval = paired.of_means(alone, together, patients)
+    return Comparison(
+        samples=len(patients),
+        alone=float(alone.mean()),
+        together=float(together.mean()),
+        low=max(-1.0, interval.low),
+        high=min(1.0, interval.high),
+        patients=len(np.unique(patients)),
+        doubt=interval.doubt,
+    )
+
+
+def _unfit(rows: Rows, side: str) -> str:
+    """Why the metric that ranks allows no verdict; "" where it does."""
+    name, statistic = next(iter(rows.statistics.items()))
+    word = metrics.kind_of(name).word
+    if isinstance(statistic, BatchMean):
+        return f"{word} is a mean of batches, because {statistic.why}"
+    if not abs(statistic.value) < math.sqrt(LARGEST):
+        return f"{word} {side} is {statistic.value:g} on the test data, which may have too few events for it"
+    return ""
+
+
+def _whole(statistic: PerCase | WholeSet) -> WholeSet:
+    if isinstance(statistic, WholeSet):
+        return statistic
+    return WholeSet(statistic.value, lambda places: PerCase(statistic.values[places]).value)

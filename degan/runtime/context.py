@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from degan.data.shard import Shard
-from degan.metrics.accuracy import AccuracyEvaluator
 from degan.metrics.evaluate import Evaluator
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.runtime.needs import Needs
 from degan.settings.schema.experiment import Experiment
 from degan.training.learner import Learner
@@ -44,7 +44,7 @@ class Context(NamedTuple):
     checks_nodes: bool = False
     needs: Needs | None = None
     home: Path | None = None
-    evaluator: Evaluator | AccuracyEvaluator | None = None
+    evaluator: Evaluator | TaskEvaluator | None = None
     shard: Shard | None = None
     is_leaving: Callable[[], bool] = lambda: False
     tell: Callable[[str], None] = lambda stage: None

@@ -9,8 +9,8 @@ import torch
 from degan import user_code
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
-from degan.metrics.accuracy import AccuracyEvaluator, TaskEvaluator
 from degan.metrics.evaluate import Evaluator
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
@@ -19,10 +19,9 @@ from degan.training.task_learner import TaskLearner
 
 # The guard skips a bad batch; a loss that is not finite on so many in a row never trains.
 BATCHES = 3
-TEST_BATCHES = 16
 
 
-def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | AccuracyEvaluator) -> None:
+def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
     """Try the user's functions, if there are any. The learner and the shard are afterwards as before.
 
     Raises:
@@ -41,7 +40,7 @@ def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | AccuracyEv
             learner.custom_optimiser.saved()
         run = learner.settings.run
         if isinstance(evaluator, TaskEvaluator) and (run.evaluate_every or run.baseline):
-            learner.measure(lambda network: evaluator.by_batch(network, evaluator.batches()[:TEST_BATCHES]))
+            learner.measure(evaluator.rehearse)
     finally:
         bring_back()
 

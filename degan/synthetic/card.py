@@ -165,7 +165,7 @@ class Card:
     def _membership(self) -> Iterator[str]:
         result = self.membership
         if result is None:
-            needs = f"It needs {LEAST_PAIRS} or more held-out images of classes that have training images."
+            needs = f"It needs {LEAST_PAIRS} or more held-out patients (or images that name none) of trained classes."
             yield f"**Not tested.** {_NO_DATA if self.reals is None else needs}"
             return
 

@@ -3,6 +3,8 @@
 Each real image is scored by its distance from the nearest sample, as in `degan.research.attack.copying`. Both groups
 have the same number of images of each class, so a class that the generator draws well does not pass for membership. The
 samples are drawn for this test, and no copy is dropped from them: the result describes the generator.
+
+The images of one patient are alike, so each patient is tested by one image, chosen at random.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ class Membership:
 
     Attributes:
         auroc: the chance that a training image is nearer to a sample than a held-out image; 0.5 is guessing.
-        low, high: its 95% interval, by bootstrap over the real images.
-        pairs: how many training images were tested, and as many held-out ones.
+        low, high: its 95% interval, by bootstrap over the patients.
+        pairs: how many training patients were tested, and as many held-out ones.
         samples: how many were drawn.
     """
 
@@ -50,7 +52,12 @@ class Membership:
 
 def measure(sampler: Sampler, reals: Reals, seed: int) -> Membership | None:
     """Run the test; None where there are fewer than `LEAST_PAIRS` pairs."""
-    members, others = _matched(reals.training.labels.numpy(), reals.held_out.labels.numpy())
+    parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
+    patients = reals.patients or [np.arange(len(labels)) for labels in parts]
+    # The images are in random order.
+    trained, held_out = (np.sort(np.unique(of_part, return_index=True)[1]) for of_part in patients)
+    places, other_places = _matched(parts[0][trained], parts[1][held_out])
+    members, others = trained[places], held_out[other_places]
     if len(members) < LEAST_PAIRS:
         return None
 

@@ -12,6 +12,7 @@ from degan.data.base import Batch, Source, at_once
 from degan.data.sources import load, prepare
 from degan.data.splits import split
 from degan.errors import UsageError
+from degan.metrics.rows import Cases
 from degan.settings.schema.data import Data
 from degan.settings.schema.modes.local import Local
 from degan.synthetic.drawing import Sampler
@@ -30,12 +31,14 @@ class Reals:
         held_out: images that no worker has trained on.
         other_sites: how many other sites have trained it with images that only they have.
         is_verified: whether the run records a digest, which shows that this is its data.
+        patients: of the training images and of the held-out ones; None where each image is a patient of its own.
     """
 
     training: Batch
     held_out: Batch
     other_sites: int
     is_verified: bool
+    patients: tuple[np.ndarray, np.ndarray] | None = None
 
     @classmethod
     def load(cls, sampler: Sampler, data: Data) -> Reals:
@@ -64,11 +67,14 @@ class Reals:
             shards = [shards[sampler.worker]]
 
         random = np.random.default_rng(settings.seed)
+        trained = random.permutation(np.unique(np.concatenate(shards)))
+        held_out = random.permutation(len(test))[:_MOST_HELD_OUT]
         return cls(
-            training=_read(train, random.permutation(np.unique(np.concatenate(shards)))),
-            held_out=_read(test, random.permutation(len(test))[:_MOST_HELD_OUT]),
+            training=_read(train, trained),
+            held_out=_read(test, held_out),
             other_sites=0 if is_alone or settings.deals_samples else settings.workers - 1,
             is_verified=sampler.data_digest is not None,
+            patients=(Cases(train, trained).patients, Cases(test, held_out).patients),
         )
 
 

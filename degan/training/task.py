@@ -149,24 +149,69 @@ def _is_scalar(value: Any) -> bool:
 
 def of_batch(settings: Experiment, name: str, given: Callable[..., Any]) -> OfBatch:
     """The user's `loss` or `metrics`, in either form, as a function of model and batch. Raises UsageError."""
-    if not _is_short(name, given, is_by_default=not isinstance(settings.classifier, OwnTask)):
+    function = of_outputs(settings, name, given)
+    if function is None:
         return lambda model, batch: user_code.call(name, given, model, batch)
-    has_ratings = isinstance(settings.classifier, MatrixFactorisation)
 
     def short(model: nn.Module, batch: Any) -> Any:
-        if not isinstance(batch, tuple | list) or len(batch) != 2:
-            fix = f"write {name}(model, batch)"
-            raise user_code.refusal(
-                name, given, f"takes (outputs, targets), but a batch is no (inputs, targets); {fix}"
-            )
-        inputs, targets = batch
+        inputs, targets = inputs_and_targets(name, given, batch)
+        return function(user_code.call("model", model, inputs), targets)
+
+    return short
+
+
+def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Callable[[Any, Any], Any] | None:
+    """The user's `loss` or `metrics` as a function of outputs and targets; None for the other form.
+
+    Raises:
+        UsageError: it is of neither form.
+    """
+    if name == "metrics" and is_stateful(given):
+        call = functools.partial(_updated, given)
+    elif name == "metrics" and getattr(given, "__module__", "").startswith("sklearn."):
+        call = functools.partial(_in_sklearn_order, given)
+    elif _is_short(name, given, is_by_default=not isinstance(settings.classifier, OwnTask)):
+        call = functools.partial(user_code.call, name, given)
+    else:
+        return None
+    has_ratings = isinstance(settings.classifier, MatrixFactorisation)
+
+    def function(outputs: Any, targets: Any) -> Any:
         if isinstance(given, nn.Module) and isinstance(targets, torch.Tensor):
             # It may hold class weights.
             given.to(targets.device)
-        outputs = user_code.call("model", model, inputs)
-        return user_code.call(name, given, outputs, stars(targets) if has_ratings else targets)
+        return call(outputs, stars(targets) if has_ratings else targets)
 
-    return short
+    return function
+
+
+def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
+    """The two halves of a batch, for a function of outputs and targets. Raises UsageError: it has others."""
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        why = f"takes (outputs, targets), but a batch is no (inputs, targets); write {name}(model, batch)"
+        raise user_code.refusal(name, given, why)
+    return batch[0], batch[1]
+
+
+def is_stateful(value: Any) -> bool:
+    """Whether this is a metric in the manner of torchmetrics, or a collection of such."""
+    return isinstance(value, nn.Module) and all(hasattr(value, name) for name in ("update", "compute", "reset"))
+
+
+def _updated(metric: Any, outputs: Any, targets: Any) -> dict[str, Any]:
+    """The objects by name after one update. Those for classes refuse the float targets of a binary cross entropy."""
+    try:
+        user_code.call("metrics", metric.update, outputs, targets)
+    except UsageError:
+        if not (isinstance(targets, torch.Tensor) and targets.is_floating_point() and (targets % 1 == 0).all()):
+            raise
+        metric.reset()
+        user_code.call("metrics", metric.update, outputs, targets.long())
+    return dict(metric.items()) if isinstance(metric, nn.ModuleDict) else {type(metric).__name__: metric}
+
+
+def _in_sklearn_order(function: Callable[..., Any], outputs: Any, targets: Any) -> dict[str, Any]:
+    return {function.__name__: user_code.call("metrics", function, targets, outputs)}
 
 
 def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool:

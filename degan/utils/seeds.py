@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -27,7 +27,13 @@ def seed_libraries(seed: int, others: Iterable[Any] = ()) -> None:
     Args:
         others: generators of numpy, Python or torch.
     """
-    for number, generator in enumerate(others):
+    _seed_each(seed, others)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+
+
+def _seed_each(seed: int, generators: Iterable[Any]) -> None:
+    for number, generator in enumerate(generators):
         own_seed = spawn_seed(seed, number)
         if isinstance(generator, np.random.Generator):
             generator.bit_generator.state = type(generator.bit_generator)(own_seed).state
@@ -35,8 +41,21 @@ def seed_libraries(seed: int, others: Iterable[Any] = ()) -> None:
             generator.manual_seed(own_seed)
         else:
             generator.seed(own_seed % 2**32)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
+
+
+@contextlib.contextmanager
+def generators_seeded(seed: int, generators: Sequence[Any]) -> Iterator[None]:
+    """A context in which generators of numpy, Python or torch begin at a seed; their states are restored afterwards."""
+    with contextlib.ExitStack() as stack:
+        for one in generators:
+            if isinstance(one, np.random.Generator):
+                stack.callback(setattr, one.bit_generator, "state", one.bit_generator.state)
+            elif hasattr(one, "get_state"):
+                stack.callback(one.set_state, one.get_state())
+            elif not isinstance(one, random.SystemRandom):
+                stack.callback(one.setstate, one.getstate())
+        _seed_each(seed, generators)
+        yield
 
 
 def libraries_aside() -> Callable[[], None]:

@@ -18,8 +18,10 @@ import numpy as np
 import torch
 
 from degan import user_code
-from degan.metrics.accuracy import AccuracyEvaluator, conditional, utility_of
-from degan.metrics.evaluate import Evaluator, score
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import conditional, utility_of
+from degan.metrics.metric import score
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.runtime.mode import Mode
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.class_grid import class_grid
@@ -164,7 +166,9 @@ class Monitor:
             metrics = [*learner.measure(evaluator.evaluate), *utility_of(learner, evaluator, shard)]
         for metric in metrics:
             name, seconds = plain(metric.name), round(metric.seconds, 3)
-            self._journal.metric(step, shard.drawn, name, metric.value, seconds, **as_fields(metric.name))
+            self._journal.metric(
+                step, shard.drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details
+            )
         self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
         self._tell_node()
         if custom := [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]:
@@ -176,7 +180,7 @@ class Monitor:
             self._score = {step: value}
         if isinstance(evaluator, Evaluator) and (pairs := evaluator.nearest) is not None:
             self._save_picture(self._journal.folder / NEAREST, grid(pairs, len(pairs) // 2))
-        if isinstance(evaluator, AccuracyEvaluator) and evaluator.newest_confusion is not None:
+        if isinstance(evaluator, TaskEvaluator) and evaluator.newest_confusion is not None:
             self._save_confusion(step, evaluator.newest_confusion)
 
     def _save_confusion(self, step: int, counts: list[list[int]]) -> None:

@@ -23,7 +23,7 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import DamagedError, DataError
 from degan.metrics import classifier, held_out
-from degan.metrics.accuracy import evaluator_of
+from degan.metrics.evaluators import evaluator_of
 from degan.models import pretrained
 from degan.runtime.task_check import check_task
 from degan.settings import code_option

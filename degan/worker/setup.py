@@ -25,8 +25,9 @@ from degan.data.shard import Shard
 from degan.data.sources import dataset
 from degan.data.splits import check_all_held, class_counts, split
 from degan.errors import UsageError
-from degan.metrics.accuracy import AccuracyEvaluator, evaluator_of
 from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import evaluator_of
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models import classifiers
 from degan.models.custom import check_range
 from degan.runtime import dispatch
@@ -63,7 +64,7 @@ class DataSet(NamedTuple):
         found: the record of what was found.
         source: the training part.
         generators: the random generators in the process, where it has run own code.
-        history, changes: as of `degan.data.data_set.DataSet`.
+        history, changes, valid: as of `degan.data.data_set.DataSet`.
     """
 
     found: Found
@@ -71,6 +72,7 @@ class DataSet(NamedTuple):
     generators: Sequence[Any] = ()
     history: History | None = None
     changes: str = ""
+    valid: Source | None = None
 
 
 def read(settings: Experiment) -> DataSet:
@@ -78,7 +80,9 @@ def read(settings: Experiment) -> DataSet:
     whole = dataset(settings.data)
     found, source = whole.record(settings.data.name), whole.read("train").resized(settings.image_size)
     has_own_code = _has_own_networks(settings) or settings.data.name == "own"
-    return DataSet(found, source, inherited.generators() if has_own_code else (), whole.history, whole.changes)
+    generators = inherited.generators() if has_own_code else ()
+    valid = None if whole.valid is None else whole.valid.resized(settings.image_size)
+    return DataSet(found, source, generators, whole.history, whole.changes, valid)
 
 
 def check_fit(settings: Experiment, source: Source) -> int:
@@ -120,7 +124,7 @@ class Setup:
     worker: int
     shard: Shard
     learner: Learner
-    evaluator: Evaluator | AccuracyEvaluator
+    evaluator: Evaluator | TaskEvaluator
     classes: tuple[str, ...]
     counts: list[list[int]]
     facts: dict[str, Any]
@@ -147,7 +151,7 @@ class Setup:
         # everybody's, so one thread at a time reads.
         in_turn = origin.is_thread and settings.data.name == "own"
         with seeded(settings.seed) if in_turn else contextlib.nullcontext():
-            found, source, generators, history, changes = origin.data or read(settings)
+            found, source, generators, history, changes, valid = origin.data or read(settings)
         if in_turn:
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
@@ -162,7 +166,7 @@ class Setup:
         with seeded(settings.seed) if in_turn else contextlib.nullcontext():
             learner.adapt_to(shard)
         learner.samples = len(shard)
-        evaluator = evaluator_of(settings, inception, device, source)
+        evaluator = evaluator_of(settings, inception, device, source, valid, generators or ())
         if origin.data is None:
             # For a fork the launcher has done this.
             with seeded(settings.seed):

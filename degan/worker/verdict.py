@@ -10,8 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.metrics.accuracy import TaskEvaluator, conditional
 from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import conditional
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.reports import verdict_text
 from degan.runtime import baseline

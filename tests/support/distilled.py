@@ -9,7 +9,7 @@ import config
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.data.splits import split
-from degan.metrics.accuracy import evaluator_of
+from degan.metrics.evaluators import evaluator_of
 from degan.research.one_shot.bundle import Bundle
 from degan.research.one_shot.parts import pair_of
 from degan.research.one_shot.stages import Stages

@@ -20,7 +20,7 @@ from PIL import Image
 import config
 from degan.data.base import Batch
 from degan.data.dataset_summary import Found
-from degan.metrics.evaluate import Metric
+from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.worker import describe, loop
 from degan.worker.process.origin import OWN_PROCESS

@@ -78,7 +78,13 @@ class RawSource(Source):
         if type(self._dataset) is TensorDataset and self._collate is None:
             # The same batch, without a view of each row.
             return [tensor[torch.from_numpy(numbers)].contiguous() for tensor in self._dataset.tensors]
-        items = user_code.call("dataset", _items, self._dataset, numbers.tolist())
+        return self.collate(self.items(indices))
+
+    def items(self, indices: Indices) -> list[Any]:
+        numbers = self._numbers[np.asarray(indices, np.int64)]
+        return list(user_code.call("dataset", _items, self._dataset, numbers.tolist()))
+
+    def collate(self, items: list[Any]) -> Any:
         if self._collate is not None:
             return user_code.call("collate_fn", self._collate, items)
         try:

@@ -18,6 +18,8 @@ from degan.utils.atomic import write_whole
 # What is measured of every algorithm, by the words of `--by`.
 MEAN, WORST, AVERAGED, OWN = "mean", "worst", "averaged", "own"
 MEASURES = {MEAN: "mean worker", WORST: "worst worker", AVERAGED: "averaged model", OWN: "own test data"}
+# Among a measure's scores while they are computed: the cost of the ranking metric on the validation part.
+VALIDATION = "validation cost"
 
 # By name; None, as JSON has it, for a value that is not finite.
 Values = dict[str, float | None]
@@ -31,6 +33,7 @@ class Point(msgspec.Struct, frozen=True):
         workers: how many are there.
         scores: the metrics, for each of `MEASURES` that the task has.
         notes: the figures of `Algorithm.note`: the mean of the workers' newest ones.
+        valid: by measure, the cost on the validation part, where the data has one; lower is better.
     """
 
     step: int
@@ -38,6 +41,7 @@ class Point(msgspec.Struct, frozen=True):
     workers: int
     scores: dict[str, Values]
     notes: Values = {}
+    valid: Values = {}
 
     def score(self, measure: str, metric: str) -> float:
         """One value; NaN where it is missing or not finite."""

@@ -18,7 +18,7 @@ import msgspec
 import torch
 
 from degan import user_code
-from degan.data.sources import load, prepare
+from degan.data.sources import dataset, load
 from degan.errors import UsageError
 from degan.metrics import classifier, held_out
 from degan.research.arena import processes, provenance, variants
@@ -28,7 +28,7 @@ from degan.research.arena.conditions import Conditions
 from degan.research.arena.entries import Entry
 from degan.research.arena.processes import Job
 from degan.research.arena.simulation import Simulator
-from degan.research.arena.standings import Standing, final
+from degan.research.arena.standings import Standing, tuned
 from degan.research.arena.tuning import Choice, Search
 from degan.research.arena.world.custom_state import CustomState, modules_of
 from degan.runtime import dispatch
@@ -94,15 +94,23 @@ class Contest:
         self._code: str | None = None
         self._use(entries[0].code)
 
-        found = prepare(settings.data)
+        if settings.data.site_roots:
+            raise UsageError("data.root: the arena splits one dataset; give one folder, and a data.split")
+        whole = dataset(settings.data)
+        found, valid = whole.record(settings.data.name), whole.valid and whole.valid.resized(settings.image_size)
         held_out.check(settings, found)
         self._source = load(settings.data, settings.image_size, "train")
         # The samples of the user's dataset may be random.
         with seeded(0), libraries_seeded(0):
-            data = found.digest, self._source.digest(), load(settings.data, settings.image_size, "test").digest()
+            data: tuple[str, ...] = (
+                found.digest,
+                self._source.digest(),
+                load(settings.data, settings.image_size, "test").digest(),
+            )
+            data += () if valid is None else (valid.digest(),)
         # Such as the pretrained weights that the user's networks load.
         with provenance.recording(self._files[self._code] if self._code else set()):
-            self._simulator = Simulator(settings, self._source)
+            self._simulator = Simulator(settings, self._source, valid)
         weights = provenance.of_weights(self._simulator.learner.modules.values())
 
         self._built: dict[tuple[int, Choice], Cell] = {}
@@ -235,7 +243,7 @@ class Contest:
             jobs = [Job(number, choice.factor, seed, "", choice.changes, is_trial=True) for number, choice in asked]
             results = self._fill(folder, jobs, "trials", plan.at_once, log)
             for (number, choice), result in zip(asked, results, strict=True):
-                searches[number].tell(choice, final(result, plan.measure))
+                searches[number].tell(choice, tuned(result, plan.measure))
         return searches
 
     def _controls(self, rows: list[Standing], searches: list[Search]) -> Iterator[tuple[int, str, Choice]]:

@@ -6,12 +6,14 @@
 | averaged | the plain mean of all live workers' models, local tensors included | all |
 | own | each measured worker's own; the mean of their scores | that of the worker (`own_test_samples`) |
 
+With a validation part each measure also has the cost of the ranking metric on it, by which the settings are tuned.
+
 Measuring costs no simulated time and no bytes, and changes no worker.
 """
 
 from __future__ import annotations
 
-import copy
+import functools
 import hashlib
 import itertools
 import math
@@ -23,9 +25,12 @@ import numpy as np
 import torch
 
 from degan.data.base import Source
-from degan.metrics.accuracy import AccuracyEvaluator, utility_of
-from degan.metrics.evaluate import Evaluator, Metric
-from degan.research.arena.cells import AVERAGED, MEAN, OWN, WORST, Values
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import utility_of
+from degan.metrics.metric import Metric, on_validation, score
+from degan.metrics.rows import Cases
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.research.arena.cells import AVERAGED, MEAN, OWN, VALIDATION, WORST, Values
 from degan.research.arena.world.workers import Worker, World
 from degan.storage.runs.metrics import is_lower_better
 from degan.training.learner import Learner
@@ -33,9 +38,11 @@ from degan.training.names import AVERAGE
 from degan.utils.seeds import spawn_seed
 
 Scores = dict[str, float]
+# The test cases and the validation cases of a task.
+Parts = tuple[Cases, Cases | None]
 
 
-def metrics_of(learner: Learner, evaluator: Evaluator | AccuracyEvaluator) -> list[Metric]:
+def metrics_of(learner: Learner, evaluator: Evaluator | TaskEvaluator) -> list[Metric]:
     """The metrics of the networks in a learner."""
     return utility_of(learner, evaluator, None) or learner.measure(evaluator.evaluate)
 
@@ -69,13 +76,11 @@ class Scorer:
         build: makes another learner, for the averaged model.
     """
 
-    def __init__(
-        self, world: World, evaluator: Evaluator | AccuracyEvaluator, measured: int, build: Callable[[], Learner]
-    ):
+    def __init__(self, world: World, evaluator: Evaluator | TaskEvaluator, measured: int, build: Callable[[], Learner]):
         self._world, self._evaluator, self._build = world, evaluator, build
         order = np.random.default_rng(spawn_seed(world.settings.seed, "measured")).permutation(len(world.workers))
         self._measured = set(sorted(order.tolist(), key=lambda number: world.workers[number].fate.is_mortal)[:measured])
-        self._own_evaluators = {number: self._own_evaluator(world.workers[number]) for number in self._measured}
+        self._own_parts = {number: self._parts_of(world.workers[number]) for number in self._measured}
         # By step: the scores of the measured workers on all test data and on their own, and the sum of all models.
         self._common: dict[int, list[Scores]] = defaultdict(list)
         self._own: dict[int, list[Scores]] = defaultdict(list)
@@ -83,13 +88,17 @@ class Scorer:
         # Equal models, as after a round, are measured once.
         self._known: dict[tuple[int, bytes], Scores] = {}
 
-    def _own_evaluator(self, worker: Worker) -> AccuracyEvaluator | None:
-        if not isinstance(self._evaluator, AccuracyEvaluator):
+    def _parts_of(self, worker: Worker) -> Parts | None:
+        """The held-out cases that are like a worker's data; None without such test cases."""
+        if not isinstance(self._evaluator, TaskEvaluator):
             return None
         held = self._world.parts[worker.number]
-        evaluator = copy.copy(self._evaluator)
-        evaluator.chosen = own_test_samples(worker.shard.source, held, self._evaluator.test, self._evaluator.chosen)
-        return evaluator if evaluator.chosen.size else None
+
+        def own(cases: Cases) -> Cases:
+            return Cases(cases.source, own_test_samples(worker.shard.source, held, cases.source, cases.numbers))
+
+        test, valid = own(self._evaluator.test), self._evaluator.valid
+        return (test, None if valid is None else own(valid)) if len(test) else None
 
     def look(self, worker: Worker, step: int) -> None:
         """Measure a worker, whose networks are in the world's learner."""
@@ -101,8 +110,8 @@ class Scorer:
         self._sums[step] = count + 1, sums
         if worker.number in self._measured:
             self._common[step].append(self._on_all(learner, step))
-            if (evaluator := self._own_evaluators[worker.number]) is not None:
-                self._own[step].append(_scores(learner, evaluator))
+            if (parts := self._own_parts[worker.number]) is not None:
+                self._own[step].append(_scores(learner, self._evaluator, parts))
 
     def by_step(self) -> dict[int, dict[str, Values]]:
         """After the run: the scores by step, measure and metric."""
@@ -130,9 +139,19 @@ class Scorer:
         return self._known[key]
 
 
-def _scores(learner: Learner, evaluator: Evaluator | AccuracyEvaluator) -> Scores:
+def _scores(learner: Learner, evaluator: Evaluator | TaskEvaluator, parts: Parts | None = None) -> Scores:
+    """The metrics that are one number, on these parts or on the whole ones."""
     with learner.observed():
-        return {one.name: float(one.value) for one in metrics_of(learner, evaluator) if not isinstance(one.value, list)}
+        if isinstance(evaluator, TaskEvaluator):
+            test, valid = parts or (evaluator.test, evaluator.valid)
+            metrics = learner.measure(functools.partial(evaluator.evaluate, cases=test))
+            validated = learner.measure(functools.partial(evaluator.validate, cases=valid)) if valid else None
+        else:
+            metrics = metrics_of(learner, evaluator)
+            validated = on_validation(metrics)
+    scores = {one.name: float(one.value) for one in metrics if not isinstance(one.value, list)}
+    cost = None if validated is None else score([validated])
+    return scores if cost is None else scores | {VALIDATION: cost}
 
 
 def _tensors(learner: Learner) -> list[torch.Tensor]:

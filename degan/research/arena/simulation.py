@@ -19,10 +19,10 @@ import numpy as np
 
 from degan.data.base import Source
 from degan.errors import DivergedError, UsageError
-from degan.metrics.accuracy import evaluator_of
-from degan.metrics.evaluate import deciding
+from degan.metrics.evaluators import evaluator_of
+from degan.metrics.metric import deciding
 from degan.research.arena import provenance, variants, world
-from degan.research.arena.cells import Cell, Point, Result
+from degan.research.arena.cells import VALIDATION, Cell, Point, Result
 from degan.research.arena.scores import Scorer, metrics_of
 from degan.research.arena.world.custom_state import CustomState, import_again, modules_of
 from degan.research.arena.world.workers import OverBudget, World, printable
@@ -44,15 +44,16 @@ class Simulator:
 
     Args:
         settings, source: of any entry, and the training data.
+        valid: the validation part; None without one.
 
     Attributes:
         learner: on the CPU, for a look at its sizes.
     """
 
-    def __init__(self, settings: Experiment, source: Source):
+    def __init__(self, settings: Experiment, source: Source, valid: Source | None = None):
         self._source, self._has_utility = source, UTILITY.setting in settings.run.metrics
         self.device = pick_device(settings.device, 0)
-        self._evaluator = evaluator_of(settings, None, self.device, source)
+        self._evaluator = evaluator_of(settings, None, self.device, source, valid)
         self._measured = GAN_MEASURED if settings.classifier is None else MEASURED
         self.learner = build.on_cpu(settings, source)
         # By `--code`, the digests of the files that any run has opened: a later one may find them in memory.
@@ -137,8 +138,12 @@ class Simulator:
             except UsageError as error:
                 raise UsageError(f"{cell.label}: {error}") from None
             scores = scorer.by_step()
+        valid = {
+            step: {measure: values.pop(VALIDATION) for measure, values in measures.items() if VALIDATION in values}
+            for step, measures in scores.items()
+        }
         points = [
-            Point(moment.step, moment.work, moment.workers, scores[moment.step], {**moment.notes})
+            Point(moment.step, moment.work, moment.workers, scores[moment.step], {**moment.notes}, valid[moment.step])
             for moment in simulated.moments()
             if moment.step in scores
         ]

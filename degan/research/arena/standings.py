@@ -28,6 +28,14 @@ def final(result: Result, measure: str) -> float:
     return sign(result.metric) * value
 
 
+def tuned(result: Result, measure: str) -> float:
+    """The cost of a trial: on the validation part, and as `final` where the data has none."""
+    if result.failure or measure not in result.points[-1].valid:
+        return final(result, measure)
+    cost = result.points[-1].valid[measure]
+    return math.inf if cost is None else cost
+
+
 def value_text(metric: str, value: float) -> str:
     """A value of a metric for a reader."""
     if not math.isfinite(value):

@@ -109,9 +109,11 @@ def caption(standings: Standings) -> str:
     if conditions.deaths:
         away = "for good" if conditions.away >= 1 else f"for {conditions.away:.0%} of the run"
         parts.append(f"{text.many(conditions.dying(settings.workers), 'worker')} gone {away}")
+    is_validated = any(point.valid for point in points_of(standings.rows))
     return (
         f"{'; '.join(parts)}. Budget of a worker: {cell.budget}. "
         f"{text.title(standings.metric)}, tuned and ranked by the {MEASURES[standings.measure]}. "
+        + ("Tuning reads the validation data, and the figures are of the test data. " if is_validated else "")
         + (f"Median and range of {seeds} seeds." if seeds > 1 else "One seed.")
     )
 
@@ -142,6 +144,10 @@ def remarks(standings: Standings) -> list[str]:
         found.append("A@B is a control: the baseline A with the rate and the settings of B.")
     if not any(row.trials for row in rows):
         found.append("Nothing is tuned; give several --rates, or --trials.")
+    elif not any(point.valid for point in points_of(rows)):
+        found.append(
+            "The settings are tuned on the test data, so the figures are optimistic; add --set data.validation=0.1."
+        )
     if any(row.is_at_edge for row in rows):
         found.append("A rate with * is the lowest or the highest that was tried; --rates tries others.")
     return found

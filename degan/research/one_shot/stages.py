@@ -24,7 +24,7 @@ from torch import nn
 from degan.data.base import to_floats
 from degan.data.shard import Shard
 from degan.errors import UsageError
-from degan.metrics.accuracy import AccuracyEvaluator
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.research.one_shot.bundle import FOLDER as BUNDLES
 from degan.research.one_shot.bundle import Bundle, workers_in
@@ -72,7 +72,7 @@ class Stages:
         bundles: Sequence[Bundle],
         shape: tuple[int, ...],
         own: Shard | None,
-        evaluator: AccuracyEvaluator,
+        evaluator: TaskEvaluator,
         device: torch.device,
         log: Callable[[str], None],
         tell: Callable[[str], None] = lambda stage: None,
@@ -104,7 +104,7 @@ class Stages:
         home: Path,
         learner: Learner,
         shard: Shard | None,
-        evaluator: AccuracyEvaluator,
+        evaluator: TaskEvaluator,
         log: Callable[[str], None],
         tell: Callable[[str], None] = lambda stage: None,
         is_leaving: Callable[[], bool] = lambda: False,
@@ -230,6 +230,8 @@ class Stages:
     def _evaluate(self) -> None:
         """Measure teachers, ensembles, the mean of the weights and the student on the test samples."""
         found: list[dict[str, Any]] = []
+        if not len(self._evaluator.test):
+            return
         for teacher in self._teachers:
             found.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
         if len(self._teachers) > 1:
@@ -244,7 +246,7 @@ class Stages:
             found.append({"who": "student, last", **self._measured(self._student.network.eval())})
             best = self._student.best()
             found.append({"who": "student, best held-out", **self._measured(best)})
-            confusion = self._evaluator.confusion(self._logits_of(best))
+            confusion = self._evaluator.newest_confusion or []
         results = {"rows": found, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
         write_whole(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
         if len(self._pool):

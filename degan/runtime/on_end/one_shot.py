@@ -12,7 +12,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.metrics.accuracy import AccuracyEvaluator
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.research.one_shot import student
 from degan.research.one_shot.cooperation import KEPT, Cooperation
 from degan.research.one_shot.parts import pair_of
@@ -71,9 +71,7 @@ class Distillation:
     def _stages(self) -> Stages:
         worker, settings = self._context, self._context.settings
         mode, learner, evaluator = settings.mode_as(OneShot), worker.learner, worker.evaluator
-        assert isinstance(learner, TaskLearner) and isinstance(evaluator, AccuracyEvaluator), (
-            "a teacher is a classifier"
-        )
+        assert isinstance(learner, TaskLearner) and isinstance(evaluator, TaskEvaluator), "a teacher is a classifier"
         assert worker.home is not None, "a worker has a folder"
         others = None
         if mode.cooperate and self._bus is not None:

@@ -32,6 +32,9 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         metric: the user's name of it; "" for the built-in accuracy.
+        patients: how many the samples are of; None in a verdict of an earlier version.
+        left_out: samples for which the metric is NaN with either model; they are not among `samples`.
+        doubt: why the data cannot show a difference; the interval then includes zero.
     """
 
     samples: Count
@@ -41,6 +44,9 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
     high: Value
     metric: Annotated[str, msgspec.Meta(max_length=64)] = ""
     better: Better = "higher"
+    patients: Count | None = None
+    left_out: Count = 0
+    doubt: Annotated[str, msgspec.Meta(max_length=200)] = ""
 
     def __post_init__(self) -> None:
         are_shares = 0 <= self.alone <= 1 and 0 <= self.together <= 1 and abs(self.low) <= 1 and abs(self.high) <= 1
@@ -69,6 +75,15 @@ class OfClass(msgspec.Struct, frozen=True):
     together: Share | None
 
 
+class AtSite(msgspec.Struct, frozen=True):
+    """A worker's two models on the test data of a worker; None where the metric has no value there."""
+
+    worker: Count
+    samples: Count
+    alone: Value | None
+    together: Value | None
+
+
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """What one worker has gained.
 
@@ -79,6 +94,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         own: on the test samples of the classes that the worker trains on; None where these are all or none.
         batches: of a classifier's training alone; None for a GAN.
         seeds: how many trainings each accuracy is the mean of.
+        best_batches: after how many the model alone was best on the validation data; None where its last one counts.
+        sites: both models at each site, where all sites are on one machine.
     """
 
     step: Count
@@ -88,6 +105,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     classes: list[OfClass] = []
     batches: Count | None = None
     seeds: Count = 1
+    best_batches: Count | None = None
+    sites: list[AtSite] = []
 
 
 def write(home: Path, verdict: Verdict) -> None:

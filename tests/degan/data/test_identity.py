@@ -18,7 +18,7 @@ from degan.data import load, prepare, sources
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.errors import DataError
-from degan.metrics.accuracy import evaluator_of
+from degan.metrics.evaluators import evaluator_of
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import MlpClassifier
 from degan.storage.artifacts.checkpoints import check_same_data

@@ -10,7 +10,7 @@ import config
 from degan import user_code
 from degan.data.shard import Shard
 from degan.metrics import classifier
-from degan.metrics.accuracy import evaluator_of
+from degan.metrics.evaluators import evaluator_of
 from degan.storage.artifacts.image_grids import grid
 from degan.training import build
 from tests.support.pictures import own_source

@@ -14,8 +14,10 @@ from degan.data.base import ImageSource
 from degan.data.movielens import RatingSource
 from degan.errors import DataError, WeightsError
 from degan.metrics import accuracy
-from degan.metrics.accuracy import AccuracyEvaluator, evaluator_of
-from degan.metrics.evaluate import Evaluator, Metric, score
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import evaluator_of
+from degan.metrics.metric import Metric, score
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.run import Run
 from tests.degan.training.test_step import experiment as of_gan
 from tests.support.classifiers import experiment
@@ -40,7 +42,7 @@ def evaluator(monkeypatch):
 
     monkeypatch.setattr(accuracy, "load", load)
     monkeypatch.setattr(accuracy, "_BATCH_SIZE", 3)
-    found = AccuracyEvaluator(experiment())
+    found = TaskEvaluator(experiment())
     found.asked = asked
     return found
 
@@ -97,7 +99,7 @@ def test_a_part_of_the_test_samples_is_the_same_each_time_and_from_all_over(monk
         return torch.zeros(len(samples), 4)
 
     for _ in range(2):
-        _, _, by_class, _ = AccuracyEvaluator(settings).evaluate(logits)
+        _, _, by_class, _ = TaskEvaluator(settings).evaluate(logits)
         assert by_class.value == [1, 0, 0, 0], "every class has samples"
     assert torch.equal(*seen) and len(seen[0]) == 64
 
@@ -110,7 +112,7 @@ def test_logits_of_another_shape_are_refused(evaluator):
 def test_data_without_test_samples_is_refused(monkeypatch):
     monkeypatch.setattr(accuracy, "load", lambda *words: source_of([]))
     with pytest.raises(DataError, match="digits has none"):
-        AccuracyEvaluator(experiment()).evaluate(answers())
+        TaskEvaluator(experiment()).evaluate(answers())
 
 
 def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
@@ -126,7 +128,7 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
 
 
 def test_the_learner_decides_which_evaluator_is_used(tmp_path):
-    assert isinstance(evaluator_of(experiment()), AccuracyEvaluator)
+    assert isinstance(evaluator_of(experiment()), TaskEvaluator)
     assert isinstance(evaluator_of(of_gan()), Evaluator)
     with pytest.raises(WeightsError, match="trains a classifier"):
         evaluator_of(experiment(), tmp_path / "weights")

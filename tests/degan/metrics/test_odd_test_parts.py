@@ -11,9 +11,10 @@ from degan.cli import evaluation
 from degan.data.base import ImageSource
 from degan.metrics import classifier as classifiers
 from degan.metrics import measures
-from degan.metrics.accuracy import AccuracyEvaluator
-from degan.metrics.evaluate import PER_FEATURE, Evaluator, Metric
+from degan.metrics.evaluate import PER_FEATURE, Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
+from degan.metrics.metric import Metric
+from degan.metrics.task_evaluator import TaskEvaluator
 from degan.worker.progress import text_of
 from tests.degan.metrics.test_evaluator import COUNT, FAKE, TEST, Planted, by_hand, pictures
 from tests.support.classifiers import experiment
@@ -49,7 +50,7 @@ def test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier(monkeypat
     )
     settings = experiment()
     settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, evaluate_samples=100))
-    evaluator = AccuracyEvaluator(settings)
+    evaluator = TaskEvaluator(settings)
 
     def logits(samples):
         # Right for all classes but the last.

@@ -14,7 +14,7 @@ from degan.data.dataset_summary import Found
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics import held_out, utility
-from degan.metrics.evaluate import Metric, score
+from degan.metrics.metric import Metric, score
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 
 WORDS = ["data.name=gaussian-ring", "conditional=true", "run.metrics=[utility]"]

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from degan import user_code
 from degan.errors import UsageError
-from degan.metrics.evaluate import score
+from degan.metrics.metric import score
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.metrics import kind_of, plain
 from tests.support import tasks

@@ -12,7 +12,7 @@ from PIL import Image
 from torch import nn
 
 import config
-from degan.metrics.evaluate import Metric
+from degan.metrics.metric import Metric
 from degan.runtime.alone import AloneRunner
 from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints

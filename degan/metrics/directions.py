@@ -1,0 +1,61 @@
+"""Whether a custom metric is better when lower or when higher: as the user states it, or by its exact name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from degan import user_code
+from degan.errors import UsageError
+from degan.storage.runs.metrics import Better
+
+_LOWER = re.compile(
+    r"loss(es)?|err(ors?)?|n?r?ms?l?e|s?mape|m(ed)?ae|l1|l2|nll|bce|ce|kld?|entropy|perplexity|ppl|bp[bcd]|dist(ance)?"
+    r"|hausdorff|hd(95)?|as?sd|fid|kid|lpips|[wce]er|ece|brier|f[pn]r|cost|regret|deviance|residuals?"
+    r"|hamming|deviation|mad"
+)
+_HIGHER = re.compile(
+    r"acc(uracy)?|dice|dsc|m?iou|jaccard|f1|au(ro|pr)?c|m?ap|precision|recall|sensitivity|specificity|r2|psnr|ssim"
+    r"|bleu|rouge\w*|mcc|kappa|corr(elation)?|pearson|spearman|concordance|top\d+|ndcg|mrr|likelihood|elbo|reward"
+    r"|rocauc|cindex|balancedaccuracy|averageprecision"
+)
+# `val_loss` and `f1_score` are exact names too.
+_AROUND = re.compile(r"^(val|valid|test)[\W_]|[\W_]score$")
+
+
+def stated(given: Any, keys: list[str]) -> Mapping[str, Better]:
+    """The directions in the function's attribute `better`. Raises UsageError: it is malformed."""
+    better = getattr(given, "better", {})
+    if not isinstance(better, Mapping) or any(word not in ("lower", "higher") for word in better.values()):
+        raise UsageError(f'your metrics.better is {better!r}; write {{"{keys[0]}": "lower"}} or "higher"')
+    if unknown := [key for key in better if key not in keys]:
+        raise UsageError(f"your metrics.better names {unknown[0]!r}, but the metrics are {keys}; use one of these")
+    return better
+
+
+def of_name(key: str, owner: str) -> Better:
+    """The direction of a known name; else an assumption, with a warning.
+
+    Args:
+        owner: the object whose attribute `better` would state it.
+    """
+    name = re.sub(r"[\W_]", "", _AROUND.sub("", key.casefold()))
+    if _LOWER.fullmatch(name) or _HIGHER.fullmatch(name):
+        return "lower" if _LOWER.fullmatch(name) else "higher"
+
+    better = _assumed(key)
+    user_code.warn(
+        f"your metric {key} is assumed to be better when {better}; state it with {owner}.better = "
+        f'{{"{key}": "{better}"}}, or "{"higher" if better == "lower" else "lower"}"'
+    )
+    return better
+
+
+def _assumed(key: str) -> Better:
+    """Lower if a word of the name says so, as stored runs have it. What follows `at` is an operating point."""
+    key = re.split(r"@|[\W_]at[\W_]", key, flags=re.IGNORECASE)[0]
+    # `valMSE`, `val_mse` and `val/mse` have the same words.
+    words = re.findall(r"[a-z0-9]+", f"{key} {re.sub(r'(?<=[a-z])(?=[A-Z])', ' ', key)}".casefold())
+    is_negated = not {"neg", "negative"}.isdisjoint(words) and not {"likelihood", "elbo"}.isdisjoint(words)
+    return "lower" if is_negated or any(map(_LOWER.fullmatch, words)) else "higher"

@@ -1,0 +1,52 @@
+"""The evaluator of an experiment's kind of learner, and what it makes of a learner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from degan.data.base import Source
+from degan.data.shard import Shard
+from degan.errors import WeightsError
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.metric import Metric
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.metrics.utility_evaluator import Conditional
+from degan.settings.schema.experiment import Experiment
+from degan.training.gan_pair import GanPair
+from degan.training.learner import Learner
+
+
+def evaluator_of(
+    settings: Experiment,
+    inception: str | Path | None = None,
+    device: str | torch.device = "cpu",
+    train: Source | None = None,
+    valid: Source | None = None,
+    generators: Sequence[Any] = (),
+) -> Evaluator | TaskEvaluator:
+    """The evaluator of the experiment's kind of learner; the arguments are those of the two classes.
+
+    Raises:
+        WeightsError: the weights file is missing or of another network, or a file is given for a classifier.
+    """
+    if settings.classifier is None:
+        return Evaluator(settings, inception, device=device, train=train, valid=valid)
+    if inception is not None:
+        raise WeightsError("Inception evaluates a generator's samples, but this experiment trains a classifier")
+    return TaskEvaluator(settings, train, generators)
+
+
+def conditional(pair: GanPair) -> Conditional:
+    """The EMA of a conditional pair's generator."""
+    return Conditional.of(pair.sample, pair.latent, list(pair.drawn_classes))
+
+
+def utility_of(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
+    """As `Evaluator.evaluate_utility`, for any learner."""
+    if isinstance(learner, GanPair) and isinstance(evaluator, Evaluator) and learner.settings.conditional:
+        return evaluator.evaluate_utility(conditional(learner), shard)
+    return []

@@ -1,0 +1,262 @@
+"""A pass of the model over some cases, on any of which a user's function can then be called without another pass.
+
+A metric of all cases, the test whether it is a mean over cases, and an interval all call the function on other sets of
+cases than the batches. The model still sees each case once, in a batch of the usual size:
+
+* For `function(outputs, targets)` the rows of both are kept, on the CPU.
+* For `function(model, batch)` the items are kept, with the inputs and outputs of the model's calls. A later call with
+  the same inputs returns the kept outputs; any other call runs the model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
+
+from degan.errors import UsageError
+
+# Test-time augmentation calls the model a few times; a sliding window calls it too often to keep all.
+_MOST_CALLS = 4
+# A pass over all cases at once needs about so many times the memory of its inputs.
+_ACTIVATIONS = 32
+_CPU = torch.device("cpu")
+
+
+class UnequalError(Exception):
+    """Cases cannot be one batch: they differ in shape, or a tensor has no row for each case."""
+
+
+class Tree(NamedTuple):
+    """Nested tensors, of which those marked by `has_rows` have one row for each case."""
+
+    leaves: list[Any]
+    structure: TreeSpec
+    has_rows: list[bool]
+
+    @classmethod
+    def of(cls, value: Any, count: int) -> Tree:
+        """A copy on the CPU, since user code may change a tensor in place."""
+        leaves, structure = tree_flatten(value)
+        leaves = [one.detach().to(_CPU, copy=True) if isinstance(one, torch.Tensor) else one for one in leaves]
+        return cls(leaves, structure, [isinstance(one, torch.Tensor) and one.shape[:1] == (count,) for one in leaves])
+
+    @property
+    def is_rows(self) -> bool:
+        """Whether all its values belong to single cases."""
+        return all(has or one is None for one, has in zip(self.leaves, self.has_rows, strict=True))
+
+    def at(self, places: np.ndarray, device: torch.device = _CPU) -> Any:
+        """The value with these rows."""
+        rows = torch.from_numpy(places)
+        pairs = zip(self.leaves, self.has_rows, strict=True)
+        return tree_unflatten([one[rows].to(device) if has else one for one, has in pairs], self.structure)
+
+    @classmethod
+    def joined(cls, trees: Sequence[Tree]) -> Tree:
+        """Raises UnequalError."""
+        first = trees[0]
+        if any((one.structure, one.has_rows) != (first.structure, first.has_rows) for one in trees):
+            raise UnequalError
+        leaves = []
+        for has_rows, pieces in zip(first.has_rows, zip(*(one.leaves for one in trees), strict=True), strict=True):
+            if has_rows and len({piece.shape[1:] for piece in pieces}) > 1:
+                raise UnequalError
+            if not has_rows and not all(_are_equal(piece, pieces[0]) for piece in pieces):
+                raise UnequalError
+            leaves.append(torch.cat(pieces) if has_rows else pieces[0])
+        return cls(leaves, first.structure, first.has_rows)
+
+
+class Call(NamedTuple):
+    """One call of a module."""
+
+    module: nn.Module
+    inputs: Tree
+    outputs: Tree
+
+
+@dataclass
+class OutputsPass:
+    """The rows of `(outputs, targets)`, for a function of these two."""
+
+    function: Callable[[Any, Any], Any]
+    rows: Tree
+    count: int
+
+    @classmethod
+    def run(cls, function: Callable[[Any, Any], Any], outputs: Any, targets: Any, count: int) -> OutputsPass:
+        """Raises UnequalError: the outputs or the targets are not tensors with one row for each case."""
+        if count == 1 and isinstance(outputs, torch.Tensor) and not outputs.dim():
+            outputs = outputs[None]  # A model that ends with `squeeze()`.
+        rows = Tree.of((outputs, targets), count)
+        if not rows.is_rows:
+            raise UnequalError
+        return cls(function, rows, count)
+
+    @property
+    def size_bytes(self) -> int:
+        return bytes_of(self.rows.leaves)
+
+    def __call__(self, places: np.ndarray | None = None) -> Any:
+        """The function's result for the cases at these places, or for all. Raises UsageError: it fails."""
+        return self.function(*self.rows.at(np.arange(self.count) if places is None else places))
+
+    def joined(self, passes: Sequence[Any]) -> OutputsPass:
+        """The cases of all these passes. Raises UnequalError."""
+        return OutputsPass(self.function, Tree.joined([one.rows for one in passes]), sum(one.count for one in passes))
+
+
+@dataclass
+class BatchPass:
+    """Items and the model's calls on them, for a function of a batch.
+
+    Attributes:
+        function: of the batch; it calls `network`.
+        collate: from items to a batch on the network's device.
+        result: of the function for all items, or its error; None where it has not been called on all.
+    """
+
+    function: Callable[[Any], Any]
+    network: nn.Module
+    collate: Callable[[list[Any]], Any]
+    items: list[Any]
+    calls: list[Call]
+    result: tuple[Any] | UsageError | None = None
+
+    @classmethod
+    def run(
+        cls,
+        function: Callable[[Any], Any],
+        network: nn.Module,
+        collate: Callable[[list[Any]], Any],
+        items: list[Any],
+        batch: Any,
+    ) -> BatchPass:
+        """Call the function on the batch of these items. It may fail on them, and still work on all cases."""
+        found = cls(function, network, collate, items, [])
+        try:
+            with _intercepted(network, found._record):
+                found.result = (function(batch),)
+        except UsageError as error:
+            found.result = error
+        return found
+
+    @property
+    def count(self) -> int:
+        return len(self.items)
+
+    @property
+    def size_bytes(self) -> int:
+        kept = sum(bytes_of(call.inputs.leaves) + bytes_of(call.outputs.leaves) for call in self.calls)
+        return kept + bytes_of(self.items) * (1 if self.calls else _ACTIVATIONS)
+
+    def __call__(self, places: np.ndarray | None = None) -> Any:
+        """As of `OutputsPass`."""
+        if places is None and isinstance(self.result, UsageError):
+            raise self.result
+        if places is None and isinstance(self.result, tuple):
+            return self.result[0]
+        places = np.arange(self.count) if places is None else places
+        batch = self.collate([self.items[place] for place in places.tolist()])
+        with _intercepted(self.network, functools.partial(self._replay, places)):
+            return self.function(batch)
+
+    def joined(self, passes: Sequence[Any]) -> BatchPass:
+        """As of `OutputsPass`."""
+        items = [item for one in passes for item in one.items]
+        try:
+            self.collate(items)
+        except UsageError:
+            raise UnequalError from None
+        calls = []
+        for alike in zip(*(one.calls for one in passes), strict=False):
+            with contextlib.suppress(UnequalError):
+                if len({call.module for call in alike}) == 1:
+                    inputs, outputs = (
+                        Tree.joined([one.inputs for one in alike]),
+                        Tree.joined([one.outputs for one in alike]),
+                    )
+                    calls.append(Call(alike[0].module, inputs, outputs))
+        return BatchPass(self.function, self.network, self.collate, items, calls)
+
+    def _record(self, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
+        if len(self.calls) == _MOST_CALLS:
+            return forward()
+        kept = Tree.of(inputs, self.count)
+        outputs = forward()
+        call = Call(module, kept, Tree.of(outputs, self.count))
+        if any(call.inputs.has_rows) and call.outputs.is_rows:
+            self.calls.append(call)
+        return outputs
+
+    def _replay(self, places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
+        leaves, structure = tree_flatten(inputs)
+        for call in self.calls:
+            is_alike = call.module is module and call.inputs.structure == structure
+            if is_alike and all(map(_are_equal, tree_leaves(call.inputs.at(places)), leaves)):
+                return call.outputs.at(places, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
+        return forward()
+
+
+Pass = OutputsPass | BatchPass
+
+
+def bytes_of(value: Any) -> int:
+    """Of the tensors and arrays in a nested value."""
+    return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or _is_dense(one))
+
+
+def _is_dense(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.layout == torch.strided
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    if _is_dense(first) and _is_dense(second):
+        return bool(first.dtype == second.dtype and torch.equal(first.cpu(), second.cpu()))
+    return type(first) is type(second) and isinstance(first, int | float | str | None) and first == second
+
+
+@contextlib.contextmanager
+def _intercepted(network: nn.Module, handle: Callable[[nn.Module, Any, Callable[[], Any]], Any]) -> Iterator[None]:
+    """A context in which `handle(module, inputs, forward)` makes the outermost calls of a network and its children.
+
+    A call that needs gradients, or one in training mode, whose outputs depend on the whole batch, is left alone.
+    """
+    is_compiled = hasattr(network, "_orig_mod") or isinstance(network, torch.jit.ScriptModule)
+    children = [] if is_compiled else [one for one in network.children() if next(one.parameters(), None) is not None]
+    before = {module: vars(module).get("forward") for module in (network, *children)}
+    is_inside = False
+
+    def intercepting(module: nn.Module, forward: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(forward)
+        def call(*arguments: Any, **named: Any) -> Any:
+            nonlocal is_inside
+            if is_inside or torch.is_grad_enabled() or module.training:
+                return forward(*arguments, **named)
+            is_inside = True
+            try:
+                return handle(module, (arguments, named), lambda: forward(*arguments, **named))
+            finally:
+                is_inside = False
+
+        return call
+
+    for module in before:
+        if not isinstance(module, torch.jit.ScriptModule):
+            vars(module)["forward"] = intercepting(module, module.forward)
+    try:
+        yield
+    finally:
+        for module, forward in before.items():
+            if forward is None:
+                vars(module).pop("forward", None)
+            else:
+                vars(module)["forward"] = forward

@@ -1,0 +1,239 @@
+"""The one evaluation of classifiers, recommenders and custom tasks: a model and some cases in, `Rows` out.
+
+The monitor, `degan evaluate`, the verdict and the arena all call `TaskEvaluator.rows`. A worker's test cases are the
+whole test part of its data, or `run.evaluate_samples` of it, whatever its shard is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from degan import user_code
+from degan.data.base import Source, at_once
+from degan.data.movielens import stars
+from degan.data.sources import dataset
+from degan.errors import UsageError
+from degan.metrics import measures
+from degan.metrics.custom import CustomMetrics
+from degan.metrics.metric import Metric
+from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, Statistic, WholeSet
+from degan.models.evaluating import unchanged
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import AnyOwn, MatrixFactorisation
+from degan.storage.runs import metrics as table
+from degan.training.random_generators import seeded
+from degan.training.task import has_classes
+from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
+
+# Of built-in networks, whose memory is known.
+_BATCH_SIZE = 250
+_REHEARSED_BATCHES = 16
+# Of the choice of test samples: the same in every run, so that runs can be compared.
+_SEED = 1013
+
+# A network in evaluation mode. A mere function from samples to logits gets the built-in metrics alone.
+Model = Callable[[torch.Tensor], torch.Tensor]
+
+
+class TaskEvaluator:
+    """Measures the models of one experiment, by the built-in metrics and by the user's functions.
+
+    Args:
+        train: the dataset's training part, if the caller has loaded it; the other parts must be of the same reading.
+        generators: the random generators of the user's code, beside the global ones.
+
+    Attributes:
+        newest_confusion: as `measures.confusion`, of the newest `evaluate`; None before the first.
+    """
+
+    def __init__(self, settings: Experiment, train: Source | None = None, generators: Sequence[Any] = ()) -> None:
+        self._settings, self._generators = settings, generators
+        self._digest = "" if train is None else train.data_digest
+        self._custom = CustomMetrics(settings, lambda: dataset(settings.data).read("train"))
+        self.newest_confusion: list[list[int]] | None = None
+
+    @cached_property
+    def _parts(self) -> tuple[Source, Source | None]:
+        with self.isolated():
+            whole, size = dataset(self._settings.data), self._settings.image_size
+            test = whole.read("train" if self._settings.data.is_external else "test")
+            test.check_unchanged(self._digest)
+            return test.resized(size), None if whole.valid is None else whole.valid.resized(size)
+
+    @cached_property
+    def test(self) -> Cases:
+        """The test cases, which may be none; all cases of external data. Raises DataError: they cannot be read."""
+        source = self._parts[0]
+        order = np.random.default_rng(_SEED).permutation(len(source))
+        return Cases(source, np.sort(order[: self._settings.run.evaluate_samples]))
+
+    @cached_property
+    def valid(self) -> Cases | None:
+        """The validation cases; None without any. Raises as `test`."""
+        source = self._parts[1]
+        return None if source is None else Cases(source, np.arange(len(source)))
+
+    @property
+    def sample_shape(self) -> tuple[int, ...]:
+        """Of one sample of the dataset, (C, H, W) or (2,); () for a raw dataset."""
+        return self.test.source.sample_shape
+
+    @property
+    def classes(self) -> int:
+        """How many classes the dataset has."""
+        return len(self.test.source.classes)
+
+    @contextlib.contextmanager
+    def isolated(self, *models: Model) -> Iterator[None]:
+        """A context for user code: it draws the same numbers each time, and changes no model and no random stream."""
+        seed = spawn_seed(self._settings.seed, "evaluation")
+        networks = [model for model in models if isinstance(model, nn.Module)]
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(seeded(seed, _device_of(networks[0]) if networks else torch.device("cpu")))
+            stack.enter_context(libraries_seeded(seed))
+            stack.enter_context(generators_seeded(seed, self._generators))
+            for network in networks if isinstance(self._settings.classifier, AnyOwn) else ():
+                stack.enter_context(unchanged(network))
+            yield
+
+    def rows(self, model: Model, cases: Cases, for_interval: bool = False) -> Rows:
+        """A model on some cases, at least one. A metric of the user's takes the place of a built-in one of its name.
+
+        Args:
+            for_interval: only the statistic that ranks is needed; resample it within `isolated`.
+
+        Raises:
+            ValueError: a classifier gives logits of another shape.
+            UsageError: the data cannot be read, or a function of the user's fails.
+        """
+        settings, shape = self._settings, cases.source.sample_shape
+        size = settings.run.evaluate_batch_size or settings.data.batch_size
+        is_built_in = settings.run.evaluate_batch_size is None and not isinstance(settings.classifier, AnyOwn)
+        batches = cases.batches(at_once(_BATCH_SIZE, shape) if is_built_in and len(shape) != 2 else size)
+
+        answers, built_in, custom = None, dict[str, Statistic](), dict[str, Statistic]()
+        with self.isolated(model), torch.no_grad():
+            if isinstance(settings.classifier, MatrixFactorisation):
+                built_in = _of_ratings(model, cases)
+            elif has_classes(settings, shape):
+                answers = _answers(model, cases, batches)
+                built_in = _of_answers(answers)
+            if isinstance(model, nn.Module):
+                is_test = cases is self.test
+                custom = self._custom.statistics(model, cases, size, for_interval, may_pass_over=is_test)
+        taken = {table.plain(name) for name in custom}
+        statistics = custom | {name: one for name, one in built_in.items() if name not in taken}
+        ranking = table.deciding(statistics)
+        return Rows(cases, dict(sorted(statistics.items(), key=lambda item: item[0] != ranking)), answers)
+
+    def evaluate(self, model: Model, cases: Cases | None = None) -> list[Metric]:
+        """All metrics on these cases, or on the test cases; none without cases. Raises as `rows`.
+
+        The first metric has the time of all.
+        """
+        cases = self.test if cases is None else cases
+        if not len(cases):
+            return []
+        began = time.perf_counter()
+        rows = self.rows(model, cases)
+        found = [Metric(name, one.value, 0.0, details=_details(one, cases)) for name, one in rows.statistics.items()]
+        if rows.answers is not None:
+            self.newest_confusion = measures.confusion(rows.answers)
+            by_class = {"classes": list(cases.source.classes), "counts": list(map(sum, self.newest_confusion))}
+            values = measures.accuracy_by_class(rows.answers)
+            found.insert(len(found) - 1, Metric("accuracy_by_class", values, 0.0, details=cases.counts | by_class))
+        return [dataclasses.replace(found[0], seconds=time.perf_counter() - began), *found[1:]]
+
+    def rehearse(self, model: Model) -> None:
+        """Try the user's functions on some test cases, or on all where these are too few for them. Raises as `rows`."""
+        cases = self.test if len(self.test) else self.valid
+        if cases is None:
+            return
+        count = min(len(cases), _REHEARSED_BATCHES * self._settings.data.batch_size)
+        some = Cases(cases.source, cases.numbers[np.arange(count) * len(cases) // count])
+        try:
+            self.rows(model, cases if count == len(cases) else some)
+        except UsageError:
+            self.evaluate(model)
+
+    def validate(self, model: Model, cases: Cases | None = None) -> Metric | None:
+        """The metric that ranks, on some validation cases or on all; None without any, or where it fails on them."""
+        cases = self.valid if cases is None else cases
+        if cases is None:
+            return None
+        try:
+            name, statistic = next(iter(self.rows(model, cases).statistics.items()))
+        except UsageError as error:
+            # A small part may lack a class, which is no reason to end a run.
+            user_code.warn(f"there is no validation figure, because on that part {str(error).splitlines()[0]}")
+            return None
+        return Metric(name, statistic.value, 0.0, details=_details(statistic, cases))
+
+
+def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
+    """What a figure rests on."""
+    details: dict[str, Any] = dict(cases.counts)
+    if isinstance(statistic, PerCase) and statistic.left_out:
+        details["left_out"] = statistic.left_out
+    if isinstance(statistic, BatchMean):
+        details["mean_of_batches"] = True
+    return details
+
+
+def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
+    """What a classifier says of the cases. Raises ValueError: logits of another shape."""
+    pieces, classes = [], len(cases.source.classes)
+    for numbers in batches:
+        pieces.append(_outputs(model, cases.source.take(numbers)))
+        if tuple(pieces[-1].shape) != (len(numbers), classes):
+            raise ValueError(f"expected logits {(len(numbers), classes)}, got {tuple(pieces[-1].shape)}")
+    logits = torch.cat(pieces).double()
+    predicted = logits.argmax(dim=1).numpy()
+    return measures.Answers(
+        labels=cases.labels,
+        predicted=predicted,
+        # A logit that is not finite gives no answer.
+        is_right=(predicted == cases.labels) & torch.isfinite(logits).all(dim=1).numpy(),
+        # A sum in sorted order, so that rounding breaks no tie between two samples.
+        scores=(logits - logits.sort(dim=1).values.logsumexp(dim=1, keepdim=True)).numpy(),
+    )
+
+
+def _of_answers(answers: measures.Answers) -> dict[str, Statistic]:
+    """The rows of the table of metrics that are one number."""
+
+    def whole(function: Callable[[measures.Answers], float]) -> WholeSet:
+        return WholeSet(function(answers), lambda places: function(answers.at(places)))
+
+    kinds = [kind for kind in table.asked("answers", ()) if not kind.key.endswith(table.BY_CLASS)]
+    found: dict[str, Statistic] = {kind.key: whole(getattr(measures, kind.family)) for kind in kinds}
+    return found | {"accuracy": PerCase(answers.is_right.astype(np.float64))}
+
+
+def _of_ratings(model: Model, cases: Cases) -> dict[str, Statistic]:
+    """The root mean square error of the predicted stars, and the mean square error."""
+    batch = cases.source.batch(cases.numbers)
+    squares = (_outputs(model, batch.samples) - stars(batch.labels)).double().square().numpy()
+    return {
+        "rmse": WholeSet(math.sqrt(squares.mean()), lambda places: math.sqrt(squares[places].mean())),
+        "loss": WholeSet(float(squares.mean()), lambda places: float(squares[places].mean())),
+    }
+
+
+def _device_of(network: nn.Module) -> torch.device:
+    return next(network.parameters(), torch.empty(0)).device
+
+
+def _outputs(model: Model, samples: torch.Tensor) -> torch.Tensor:
+    """On the CPU, whatever the device of a network is."""
+    return model(samples.to(_device_of(model)) if isinstance(model, nn.Module) else samples).detach().cpu()

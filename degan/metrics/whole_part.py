@@ -1,0 +1,310 @@
+"""The values of a user's function on a whole part, whatever the batch size and the order of the cases.
+
+1. Where the rows of all cases are small, the function is called once, on all of them.
+2. Else the part is read batch by batch, in bounded memory. A key is a mean over cases if the function returns one value
+   for each case, or if in every batch it equals the mean of its values on the single cases. Pairs of cases from
+   different batches must agree as well.
+3. For any other key the rows of all cases are gathered, and the function is called once.
+4. Where they do not fit into memory or into one batch, the key is a mean of batches, and is marked as such.
+
+An interval starts at step 2, because one value for each case needs no resampling.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_flatten, tree_unflatten
+
+from degan.errors import UsageError
+from degan.metrics.passes import BatchPass, Pass, UnequalError
+from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic, WholeSet, mean_of
+from degan.training.random_generators import seeded
+from degan.utils import memory
+
+SMALL_BYTES = 32 * 2**20
+# Joining the rows and selecting from them copies them, and other workers may share the host.
+_SHARE_OF_MEMORY = 1 / 8
+_USUAL_MEMORY_BYTES = 8 * 2**30
+# A function of (model, batch) on so few cases is tried on each; on more, one call on all is quicker.
+_FEW_CASES = 256
+_RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
+_TOLERANCE = 1e-4
+
+UNEQUAL = "the cases differ in size, and do not form one batch"
+TOO_LARGE = "all cases together do not fit into memory"
+
+# By key, float64: () for a value of all cases, or (n,) for one of each.
+Values = dict[str, np.ndarray]
+
+
+class Function(Protocol):
+    """A user's function with its model.
+
+    Attributes:
+        is_loss: a loss that is NaN for one case is NaN, and one that draws noise is taken for a mean over cases.
+        fix: how the user gets the whole part's value where the cases do not fit.
+    """
+
+    is_loss: bool
+    fix: str
+
+    def items(self, numbers: np.ndarray) -> list[Any]:
+        """Read cases. Raises UsageError."""
+
+    def run(self, items: list[Any]) -> Pass:
+        """One pass over these items. Raises UnequalError: several do not form a batch; UsageError."""
+
+    def values(self, result: Any, count: int) -> Values:
+        """A result of the function for so many cases. Raises UsageError: it is malformed."""
+
+
+def measure(function: Function, cases: Cases, batch_size: int, for_interval: bool = False) -> dict[str, Statistic]:
+    """Each key of the function on all cases. Raises UsageError: the function fails, with its own error."""
+    return _Measurement(function, cases, batch_size).run(for_interval)
+
+
+@dataclass
+class _Stream:
+    """What the batches have shown.
+
+    Attributes:
+        values: by key, for each batch the values of its cases, as long as the key may be a mean over cases.
+        of_batches: by key, the value of each batch.
+        sizes: of the batches.
+        are_explicit: the keys for which the function returns one value for each case.
+        error: of the first batch on which the function fails.
+    """
+
+    values: dict[str, list[np.ndarray]] = field(default_factory=dict)
+    of_batches: dict[str, list[float]] = field(default_factory=dict)
+    sizes: list[int] = field(default_factory=list)
+    are_explicit: set[str] = field(default_factory=set)
+    error: UsageError | None = None
+
+
+class _Measurement:
+    def __init__(self, function: Function, cases: Cases, batch_size: int):
+        self._function, self._cases, self._batch_size = function, cases, batch_size
+        self._is_random = False
+
+    def run(self, for_interval: bool) -> dict[str, Statistic]:
+        whole: dict[str, Statistic] | None = None
+        if not for_interval:
+            with contextlib.suppress(UsageError, UnequalError, MemoryError):
+                whole = self._at_once(SMALL_BYTES, is_shortcut=True)
+            if whole and not any(math.isnan(one.value) for one in whole.values()):
+                return whole
+
+        if for_interval and self._function.is_loss:
+            self._batch_size = 1
+        with _quietly():
+            stream = self._stream()
+            means = {key: np.concatenate(values) for key, values in stream.values.items()}
+            means = {key: values for key, values in means.items() if self._holds_for_pairs(key, values, stream)}
+        found: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
+        # The same value for every case may be a function's answer to too few cases, such as an AUROC of 0.5.
+        are_sure = {key for key in means if key in stream.are_explicit or not _is_constant(means[key])}
+        if stream.error is None and are_sure == stream.of_batches.keys():
+            return found
+
+        whole, why = (whole, "") if whole else self._whole_or_why(stream)
+        if whole is not None:
+            return {
+                key: found[key] if _is_same(found.get(key), one, key in are_sure) else one for key, one in whole.items()
+            }
+        means_of_batches = {
+            key: BatchMean(float(np.average(values, weights=stream.sizes)), f"{why}; {self._function.fix}")
+            for key, values in stream.of_batches.items()
+        }
+        return means_of_batches | found
+
+    def _per_case(self, values: np.ndarray) -> PerCase:
+        is_diverged = self._function.is_loss and np.isnan(values).any()
+        return PerCase(np.full_like(values, math.nan) if is_diverged else values)
+
+    def _passes(self) -> Iterator[Pass]:
+        """The passes over all cases in order; cases of unequal size go one by one."""
+        for numbers in self._cases.batches(self._batch_size):
+            before = torch.get_rng_state()
+            items = self._function.items(numbers)
+            try:
+                passes: Iterator[Pass] = iter([self._function.run(items)])
+            except UnequalError:
+                passes = (self._function.run([item]) for item in items)
+            for one in passes:
+                self._is_random = self._is_random or not torch.equal(before, torch.get_rng_state())
+                yield one
+
+    # --- all cases at once ----------------------------------------------------------------------
+
+    def _at_once(self, most_bytes: float, is_shortcut: bool = False) -> dict[str, Statistic] | None:
+        """One call on all cases; None where a shortcut saves nothing.
+
+        Raises:
+            UnequalError, MemoryError: the cases do not fit.
+            UsageError: the function fails.
+        """
+        passes, size_bytes, count = [], 0, 0
+        for one in self._passes():
+            if is_shortcut and isinstance(one, BatchPass) and len(self._cases) <= _FEW_CASES:
+                return None
+            passes.append(one)
+            size_bytes, count = size_bytes + one.size_bytes, count + one.count
+            if size_bytes * len(self._cases) / count > most_bytes and count < len(self._cases):
+                raise MemoryError
+        whole = passes[0] if len(passes) == 1 else passes[0].joined(passes)
+        del passes
+        values = self._function.values(whole(), count)
+        resampled = _Resampled(self._function, whole, self._is_random)
+        return {
+            key: self._per_case(one) if one.ndim else WholeSet(float(one), resampled.of(key), self._is_random)
+            for key, one in values.items()
+        }
+
+    def _whole_or_why(self, stream: _Stream) -> tuple[dict[str, Statistic] | None, str]:
+        """The values of one call on all cases, or why there are none. Raises UsageError: nor has every batch one."""
+        try:
+            return self._at_once(_SHARE_OF_MEMORY * (memory.free_bytes() or _USUAL_MEMORY_BYTES)), ""
+        except (UnequalError, MemoryError) as error:
+            why = UNEQUAL if isinstance(error, UnequalError) else TOO_LARGE
+            if stream.error is not None:
+                cause, newline, traceback = str(stream.error).partition("\n")
+                raise UsageError(f"{cause} (it got a batch, because {why}){newline}{traceback}") from None
+            return None, why
+        except UsageError as error:
+            if stream.error is not None:
+                raise
+            return None, f"on all cases at once {str(error).splitlines()[0]}"
+
+    # --- batch by batch -------------------------------------------------------------------------
+
+    def _stream(self) -> _Stream:
+        stream = _Stream()
+        for one in self._passes():
+            try:
+                result = one()
+            except UsageError as error:
+                return _Stream(error=error)
+            values = self._function.values(result, one.count)
+            if not stream.sizes:
+                stream.values = {key: [] for key in values}
+                stream.of_batches = {key: [] for key in values}
+                stream.are_explicit = set(values)
+            stream.sizes.append(one.count)
+            stream.are_explicit &= {key for key, value in values.items() if value.ndim}
+            for key, value in values.items():
+                stream.of_batches[key].append(mean_of(value.reshape(-1)))
+
+            of_cases = self._of_cases(one, {key: values[key] for key in stream.values})
+            stream.values = {key: kept for key, kept in stream.values.items() if key in of_cases}
+            for key, kept in stream.values.items():
+                kept.append(of_cases[key])
+        return stream
+
+    def _of_cases(self, one: Pass, values: Values) -> Values:
+        """The values of a batch's cases, for the keys whose value for the batch is the mean of these."""
+        if one.count == 1 or self._is_random and self._function.is_loss:
+            return {key: np.broadcast_to(value, one.count) for key, value in values.items()}
+        found = {key: value for key, value in values.items() if value.ndim}
+        if len(found) == len(values):
+            return found
+        try:
+            results = [one(np.array([place])) for place in range(one.count)]
+        except UsageError:
+            return found
+        singles = [self._function.values(result, 1) for result in results]
+        for key in values.keys() - found.keys():
+            of_cases = np.array([single[key].item() for single in singles])
+            if _is_mean(float(values[key]), of_cases):
+                found[key] = of_cases
+        return found
+
+    def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _Stream) -> bool:
+        """Whether a key is the mean over two cases of any batches: the lowest and the highest, and some at random."""
+        if len(values) < 2 or self._is_random and (self._function.is_loss or key in stream.are_explicit):
+            return True
+        random = np.random.default_rng(0)
+        ranked = np.argsort(values)[: max(2, len(values) - int(np.isnan(values).sum()))]
+        count = _RANDOM_PAIRS_OF_CONSTANT if _is_constant(values) and key not in stream.are_explicit else _RANDOM_PAIRS
+        for pair in [ranked[[0, -1]], *(random.choice(len(values), 2, replace=False) for _ in range(count))]:
+            try:
+                passes = [
+                    self._function.run([item]) for item in _cropped(self._function.items(self._cases.numbers[pair]))
+                ]
+                results = [one() for one in passes], passes[0].joined(passes)()
+            except (UsageError, UnequalError):
+                # Without a pair, batches of several cases or a value for each case are all the evidence.
+                return key in stream.are_explicit or min(stream.sizes) > 1 and not _is_constant(values)
+            singles = np.array([self._function.values(result, 1)[key].item() for result in results[0]])
+            if not _is_mean(mean_of(self._function.values(results[1], 2)[key].reshape(-1)), singles):
+                return False
+        return True
+
+
+class _Resampled:
+    """The function on any cases of a pass."""
+
+    def __init__(self, function: Function, whole: Pass, is_random: bool):
+        self._function, self._whole, self._is_random = function, whole, is_random
+
+    def of(self, key: str) -> Callable[[np.ndarray], float]:
+        """The value of one key; NaN where the function fails."""
+
+        def on(places: np.ndarray) -> float:
+            # Two models get the same noise for the same cases.
+            noise = seeded(int(places.sum())) if self._is_random else contextlib.nullcontext()
+            try:
+                with _quietly(), noise:
+                    return mean_of(self._function.values(self._whole(places), len(places))[key].reshape(-1))
+            except UsageError:
+                return math.nan
+
+        return on
+
+
+def _is_constant(values: np.ndarray) -> bool:
+    return len(np.unique(values[~np.isnan(values)])) < 2
+
+
+def _is_mean(value: float, of_cases: np.ndarray) -> bool:
+    """Whether a value is the mean of these, without those that are NaN or with them."""
+    if math.isnan(value):
+        return bool(np.isnan(of_cases).any())
+    mean = mean_of(of_cases)
+    return value == mean or abs(value - mean) <= _TOLERANCE * mean_of(np.abs(of_cases)) < math.inf
+
+
+def _is_same(per_case: Statistic | None, whole: Statistic, is_sure: bool) -> bool:
+    """Whether the values of the cases stand for the whole part; they can be left out and compared one by one."""
+    return isinstance(per_case, PerCase) and (is_sure or _is_mean(whole.value, per_case.values))
+
+
+def _cropped(items: Sequence[Any]) -> list[Any]:
+    """The items with each array cropped to the shape that all have."""
+    flat = [tree_flatten(item) for item in items]
+    if any(structure != flat[0][1] for _, structure in flat):
+        return list(items)
+    columns = []
+    for leaves in zip(*(leaves for leaves, _ in flat), strict=True):
+        are_arrays = all(isinstance(one, torch.Tensor | np.ndarray) and one.ndim == leaves[0].ndim for one in leaves)
+        if are_arrays and len({tuple(one.shape) for one in leaves}) > 1:
+            common = tuple(slice(min(sides)) for sides in zip(*(one.shape for one in leaves), strict=True))
+            leaves = tuple(one[common] for one in leaves)
+        columns.append(leaves)
+    return [tree_unflatten(list(leaves), flat[0][1]) for leaves in zip(*columns, strict=True)] or list(items)
+
+
+@contextlib.contextmanager
+def _quietly() -> Iterator[None]:
+    """Libraries warn of metrics that are undefined for single cases and small samples, which the user has not asked."""
+    with warnings.catch_warnings(), np.errstate(all="ignore"):
+        warnings.simplefilter("ignore")
+        yield
