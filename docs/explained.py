@@ -88,13 +88,22 @@ EXPLANATIONS: dict[str, str] = {
     "data.channels": "`1` converts all images to grey, `3` to colour. Without a value: inferred.",
     "data.size": "Side of the square images, also of a custom dataset. Without a value: the model's `image_size`.",
     "data.window": "The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`.",
-    "data.group_by": (
-        "What identifies the patient, so that no patient is in both the training and the test set: a column "
-        "of the label list, `PatientID`, `StudyInstanceUID`, `SeriesInstanceUID`, `folder` or `none`. "
-        "Without a value: a patient column or header. For a custom dataset: an attribute, or a key of its items."
+    "data.exclude": "[Patterns](data.md#patterns) of files and folders that are not read: `[scouts, '*_old.png']`.",
+    "data.masks": "Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed.",
+    "data.part_folders": (
+        "The folders of the parts, relative to `root`: `{train: A, valid: B, test: C}`; `{}` if no folder is a part. "
+        "Without a value: by their names."
     ),
     "data.label_file": "The label list, relative to `root`, if it is not called `labels.csv` or the like.",
+    "data.file_column": "The column that names the images or their folders. Without a value: the one that does.",
     "data.label_column": "The column with the labels; `folder` for class folders, `none` for no labels.",
+    "data.part_column": "The column that says train, valid or test; `none` if there is none. Without a value: `split`.",
+    "data.group_by": (
+        "What identifies the patient, so that no patient is in two parts: a column of the label list, an array of the "
+        "`.npz` file, `PatientID`, `StudyInstanceUID`, `SeriesInstanceUID`, `subject` (BIDS), `folder` or `none`. "
+        "Without a value: a column `patient_id`, or `PatientID`. "
+        "For a custom dataset: an attribute, or a key of its items."
+    ),
     "data.label_map": "This site's labels and their classes: `{Pneumonie: pneumonia}`. `null` leaves a label out.",
     "data.split.classes.groups": "Lists of classes. Worker w holds the list at position w mod the number of lists; "
     "with fewer workers than lists, each holds several.",

@@ -22,7 +22,7 @@ from degan.cli.examples import FILES
 from degan.errors import UsageError
 from degan.settings import Experiment, algorithms, yaml_text
 from degan.settings.schema.base import Name
-from degan.settings.schema.data import POINTS
+from degan.settings.schema.data import OF_FILES, POINTS
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_whole
 from degan.utils.command_names import as_called
@@ -34,7 +34,7 @@ from launch.options import Unchosen, hosts_in
 ALGORITHM = "algorithm.py"
 # A comment begins at this column, or after the setting.
 COLUMN = 44
-OF_FOLDERS = ("classes", "channels", "window", "group_by", "label_file", "label_column", "label_map")
+OF_FOLDERS = ("classes", "channels", "window", *OF_FILES, "label_map")
 TEXTS = {
     "seed": "the random seed",
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
@@ -48,8 +48,13 @@ TEXTS = {
     "channels": "1 converts all images to grey, 3 to colour",
     "window": "the value range, from black to white, of images with more than 8 bits",
     "group_by": "the column, the DICOM field or `folder` that identifies the patient",
+    "exclude": "files and folders that are not read: [scouts, '*_old.png']",
+    "masks": "the segmentation masks, which are no samples: ['*_mask.png']; [] if there are none",
+    "part_folders": "the folders of the parts: {train: A, test: B}; {} if no folder is a part",
+    "file_column": "the column that names the images",
+    "part_column": "the column that says train, valid or test, or `none`",
     "label_file": "the label list, if it is not called labels.csv",
-    "label_column": "the column with the labels",
+    "label_column": "the column with the labels; `folder` for class folders, `none` for no labels",
     "label_map": "this site's spellings of the classes: {Pneumonie: pneumonia}",
     "init_from": "a run whose weights initialise this one",
     "latent": "dimension of the latent vector",

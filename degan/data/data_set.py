@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -39,6 +39,8 @@ class DataSet:
         changes: how the data differs from that of the run's last start; "" where it does not.
         ct_window: the commonest window of the CT images, (lowest, highest); None without CT in DICOM.
         valid: the validation part; None without one. It is not in `content`, since it changes no weight.
+        proposed: as in the record.
+        files: how many files, or volumes, give the samples; None where each sample is one.
     """
 
     read: Callable[[Part], Source]
@@ -54,12 +56,15 @@ class DataSet:
     changes: str = ""
     ct_window: tuple[float, float] | None = None
     valid: Source | None = None
+    proposed: Mapping[str, Any] = field(default_factory=dict)
+    files: int | None = None
 
     def record(self, name: str) -> Found:
         """Read both parts, and count what is in them. Raises DataError: a part cannot be read."""
         train, test = self.read("train"), self.read("test")
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()
+        most_lost = self.left_out.most_lost(self.files or len(train) + len(test) + len(self.valid or ()))
         return Found(
             data=name,
             root="" if self.root is None else shown(self.root),
@@ -73,8 +78,10 @@ class DataSet:
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),
-            warnings=(*self.warnings, *([] if len(test) else [NO_TEST])),
+            warnings=(*self.warnings, *([] if len(test) else [NO_TEST]), *filter(None, [most_lost])),
             digest=sha256_of(content)[:DIGEST_DIGITS],
+            proposed=dict(self.proposed),
+            most_lost=most_lost,
         )
 
 

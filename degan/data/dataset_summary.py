@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from degan.data.names import shown
@@ -12,6 +14,22 @@ _MOST_REASONS = 8
 # The one class of a dataset whose labels are not read.
 UNLABELLED = "all samples"
 
+# Reasons to leave out an image.
+MASK = "mask of an image"
+UNDECLARED = "image of a label that is not in data.classes"
+OUTSIDE = "image outside of a class folder"
+UNLISTED = "image without a label"
+NO_PART = "image without train, val or test in the split column"
+UNREADABLE = "DICOM or NIfTI file that cannot be read"
+# Those that the user has not asked for, each with its fix.
+LOSSES = {
+    UNDECLARED: "map their labels to classes, or to null, with data.label_map",
+    OUTSIDE: "sort them into classes, or name them in data.exclude; data.label_column: none takes them all",
+    UNLISTED: "add them to the label list, or name them in data.exclude",
+    NO_PART: "give them a part, name them in data.exclude, or set data.part_column: none",
+    UNREADABLE: "replace them, or name them in data.exclude",
+}
+
 
 class LeftOut(dict[str, tuple[int, str]]):
     """For each reason the number of entries that are left out, and the path of the first one."""
@@ -21,6 +39,16 @@ class LeftOut(dict[str, tuple[int, str]]):
         if paths:
             count, example = self.get(reason) or (0, shown(paths[0]))
             self[reason] = count + len(paths), example
+
+    def most_lost(self, used: int) -> str:
+        """A sentence with the fix if more images than `used` are left out unasked; else ""."""
+        lost = {reason: self[reason][0] for reason in LOSSES if reason in self}
+        if sum(lost.values()) <= used:
+            return ""
+        reason, count = max(lost, key=lost.__getitem__), sum(lost.values())
+        return (
+            f"most images are left out, {count:,} of {count + used:,} ({reason}: {self[reason][1]}); {LOSSES[reason]}"
+        )
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +68,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         left_out: as in `LeftOut`.
         warnings: what is probably not as a person wants it; one sentence each.
         digest: of names and samples of the content, or of all content; 16 hexadecimal digits; equal for two copies.
+        proposed: the settings of the data, by key, that would replace the guesses of this reading.
+        most_lost: as of `LeftOut`; it is among the warnings too.
     """
 
     data: str
@@ -56,6 +86,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     left_out: dict[str, tuple[int, str]] = {}
     warnings: tuple[str, ...] = ()
     digest: str = ""
+    proposed: dict[str, Any] = {}
+    most_lost: str = ""
 
     def summary(self) -> str:
         """The data in one clause."""
@@ -67,7 +99,8 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_json(self) -> str:
         """The record as a JSON object."""
-        fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name != "valid"}
+        optional = ("valid", "proposed", "most_lost")
+        fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 
     def details(self) -> list[str]:

@@ -1,7 +1,8 @@
 """From a site's labels to the classes of the experiment.
 
 A label is the class that `data.label_map` gives it, or the declared class of the same name; case, blanks, dashes and
-underscores do not count. Samples with any other label are left out, and counted.
+underscores do not count, nor does the spelling of a decimal number. Samples with any other label are left out, and
+counted.
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from degan.data.dataset_summary import UNDECLARED
 from degan.data.names import few, normal, shown
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 
-UNDECLARED = "image of a label that is not in data.classes"
 DROPPED = "image of a label that data.label_map leaves out"
 UNUSED_PLANE = "data.plane is not applied here: no file states its orientation"
 UNUSED_WINDOW = "data.window is not applied here: all images have 8 bits, and are taken as they are"
@@ -37,12 +38,13 @@ class ClassMap:
     warnings: list[str]
 
 
-def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False) -> ClassMap:
+def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, by_value: bool = True) -> ClassMap:
     """Map a site's labels onto the classes.
 
     Args:
         counts: the number of samples of each label, in label order.
         are_indices: whether the labels are the numbers of unnamed classes, which then count in `data.classes`.
+        by_value: whether 1 is the class 1.0; False for a run that has left such labels out.
 
     Raises:
         DataError: no sample is of any class.
@@ -54,13 +56,14 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False) 
 
     names, reasons, used = {}, {}, set()
     for label in counts:
-        if (key := _spelled(label, list(given))) is not None:
+        as_declared = _of_same_value(label, [*given, *declared]) if by_value else label
+        if (key := _spelled(as_declared, list(given))) is not None:
             used.add(key)
             name = given[key]
         elif are_indices and label.isdecimal() and int(label) < len(declared):
             name = declared[int(label)]
         else:
-            name = _spelled(label, declared) if declared else label
+            name = _spelled(as_declared, declared) if declared else label
         if name is None:
             reasons[label] = UNDECLARED if key is None else DROPPED
         else:
@@ -89,11 +92,23 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False) 
 def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
     """The number of a label's class among classes that are fixed already; None where it is none of them."""
     given = {shown(str(key)): name for key, name in data.label_map.items()}
+    label = _of_same_value(label, [*given, *classes])
     key = _spelled(label, list(given))
     if key is not None and given[key] is None:
         return None
     name = _spelled(label if key is None else str(given[key]), classes)
     return None if name is None else classes.index(name)
+
+
+def _of_same_value(label: str, names: Sequence[str]) -> str:
+    """The only name that is the same number, such as 1.0 for 1 or 1.5 for 1,50; else the label."""
+
+    def value(text: str) -> tuple[str, str] | None:
+        number = re.fullmatch(r"(-?[0-9]+)(?:[.,]([0-9]{1,2}))?", text)
+        return number and (number[1], (number[2] or "").rstrip("0"))
+
+    alike = {name for name in names if value(name) == value(label)} if value(label) and label not in names else set()
+    return alike.pop() if len(alike) == 1 else label
 
 
 def _spelled(label: str, names: Sequence[str]) -> str | None:

@@ -6,7 +6,9 @@ no header field. A resumed run finds its samples again by name, or by content wh
 
 from __future__ import annotations
 
+import enum
 import hashlib
+import json
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -24,6 +26,23 @@ from degan.utils.paths import expand
 
 FILE = "samples.json"
 _SUMMARY = "data.json"
+_SHARDS = "shards.json"
+
+
+class Rules(enum.IntEnum):
+    """How a run finds the samples and labels of its folder. It keeps the rules of its first start.
+
+    Attributes:
+        WITHOUT_LISTS: folders are the classes; no masks, no patients, no DICOM and no NIfTI.
+        FIRST_LISTS: the same, but a label list sorts a flat folder (`degan.data.folder.first_release`).
+        GUESSED: every guess of `degan.data.folder.released_rules` stands.
+        CURRENT: a guess that the data contradicts is dropped, and copies stay in one part.
+    """
+
+    WITHOUT_LISTS = 0
+    FIRST_LISTS = 1
+    GUESSED = 2
+    CURRENT = 3
 
 
 class Entry(NamedTuple):
@@ -42,6 +61,8 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         digests: of the data of this run, from its first start on; the last one is that of `entries`.
         classes, channels, scales: as the networks have learnt them.
         is_first_release: whether the run reads its folder by the rules of the first release.
+        version: of those rules; see `rules`.
+        inherited: the contents on which the run's initial weights have trained.
         removed: samples that the run has had before; if they return, they keep their part.
         reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
         validation: the contents of the training entries that `data.validation` holds out.
@@ -56,11 +77,19 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     removed: list[Entry] = []
     reading: int = 1
     validation: list[str] = []
+    version: Rules = Rules.GUESSED
+    inherited: list[str] = []
+
+    @property
+    def rules(self) -> Rules:
+        """The rules of the run, also of one that was stored without `version`."""
+        return min(self.version, Rules.FIRST_LISTS) if self.is_first_release else self.version
 
     @property
     def trained(self) -> set[str]:
-        """The contents of all samples that the run has trained on."""
-        return {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test} - set(self.validation)
+        """The contents of all samples that the run's weights have trained on, in earlier runs too."""
+        own = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
+        return (own - set(self.validation)).union(self.inherited)
 
 
 class Matches(NamedTuple):
@@ -83,13 +112,33 @@ def of_run(data: Data) -> History | None:
 
 def of_ancestor(data: Data) -> History | None:
     """The history of the run that `init_from` names; None without one. Raises as `of_run`."""
-    if not isinstance(data, RunData) or not data.ancestor:
-        return None
-    path = expand(data.ancestor, "init_from")
-    # It may name a checkpoint, wN/checkpoints/STEP, or a file in it.
-    above = [folder.parent for folder in path.parents[:2] if folder.name == "checkpoints"]
-    home = _home(str(above[0] if above else path), data)
+    home = _home(_ancestor(data), data)
     return None if home is None else _read(home / FILE)
+
+
+def inherited(data: Data, before: History | None) -> list[str]:
+    """The contents on which the initial weights have trained, at any worker. Raises as `of_run`.
+
+    Args:
+        before: the run's own history, which has recorded them.
+    """
+    if before is not None or data.is_external or not (folder := _ancestor(data)):
+        return [] if before is None or data.is_external else before.inherited
+    homes = (Path(folder), *_run_of(Path(folder)).glob("w[0-9]*"))
+    return sorted({content for home in homes if (one := _read(home / FILE)) for content in one.trained})
+
+
+def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
+    """The classes of a run that has checkpoints, but is older than any record of its data; None for another run."""
+    if not isinstance(data, RunData) or not data.history:
+        return None
+    run = _run_of(Path(data.history))
+    if any(run.glob(f"w[0-9]*/{_SUMMARY}")) or not any(run.glob("w[0-9]*/checkpoints/[0-9]*")):
+        return None
+    try:
+        return tuple(json.loads((run / _SHARDS).read_bytes())["classes"])
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
 
 
 def first_release(data: Data) -> tuple[str, int] | None:
@@ -163,6 +212,20 @@ def continued(before: History | None, now: History, matches: Matches) -> tuple[H
     return msgspec.structs.replace(now, digests=digests, removed=gone), ", ".join(changes) or "images renamed"
 
 
+def _ancestor(data: Data) -> str:
+    """The folder of the run, or of the worker, that `init_from` names; "" without one."""
+    if not isinstance(data, RunData) or not data.ancestor:
+        return ""
+    path = expand(data.ancestor, "init_from")
+    # It may name a checkpoint, wN/checkpoints/STEP, or a file in it.
+    above = [folder.parent for folder in path.parents[:2] if folder.name == "checkpoints"]
+    return str(above[0] if above else path)
+
+
+def _run_of(folder: Path) -> Path:
+    return folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
+
+
 def _home(folder: str, data: Data) -> Path | None:
     """The folder of the worker that has read this data: `folder`, or the one in it that fits best."""
     if not folder:
@@ -192,7 +255,7 @@ def _summary(home: Path) -> Found | None:
 def _read(file: Path) -> History | None:
     try:
         return msgspec.json.decode(file.read_bytes(), type=History)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise DataError(

@@ -12,7 +12,7 @@ import msgspec
 from degan.errors import SettingsError, UsageError
 from degan.settings import algorithms, code_option, redis_urls, seats, yaml_text
 from degan.settings.renamed import renamed_blocks, renamed_override
-from degan.settings.schema.data import OF_SITES, Data
+from degan.settings.schema.data import OF_FILES, OF_SITES, Data
 from degan.settings.schema.experiment import Experiment
 from degan.settings.validation import converted, field_types, shown, tagged
 from degan.settings.yaml_text import parse
@@ -30,8 +30,7 @@ MOST_BYTES = 2 * yaml_text.MAX_BYTES
 # Settings that may differ from worker to worker; all the others must agree (see `agreed`).
 PRIVATE = (
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
-    *("data.group_by", "data.label_file", "data.label_column", "data.label_map"),
-    "data.extra_images",
+    *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images")),
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
 )

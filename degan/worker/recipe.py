@@ -22,6 +22,7 @@ import degan.settings
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import Found
+from degan.data.guesses import line
 from degan.data.shard import Shard
 from degan.data.sources import dataset, load
 from degan.data.splits import split
@@ -193,16 +194,25 @@ def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dic
     folder = degan.settings.build(plain, False).data
     whole = dataset(folder)
     found, source = whole.record(folder.name), whole.read("train")
+    proposed, guessed = {key: value for key, value in found.proposed.items() if given.get(key) is None}, found.warnings
+    if proposed:
+        given = given | proposed
+        folder = degan.settings.build(plain | {"data": {"name": "folder", **given}}, False).data
+        whole = dataset(folder)
+        found, source = whole.record(folder.name), whole.read("train")
     split(folder.split, source.labels, workers, 0)
 
-    declared, warnings = declaration(whole, found), list(found.warnings)
+    declared, warnings = declaration(whole, found), list(dict.fromkeys((*guessed, *found.warnings)))
     try:
         result = _fitted(plain | {"data": {"name": "folder", **declared, **given}}, found, mode, may_mix)
     except WeightsError as error:
         warnings.append(f"{error}; the file has a plain DCGAN")
         result = {"mode": mode, "blocks": {"data": {}}, "lines": [found.summary()]}
     blocks = result["blocks"]
-    blocks["data"] |= declared
+    blocks["data"] |= declared | proposed
+    if proposed:
+        lines = ", ".join(line(key, value) for key, value in proposed.items())
+        warnings.append(f"the file has these guesses as settings, so check them: {lines}")
     if min(sum(found.train), sum(found.test)) < 2:
         blocks["run"] = blocks.get("run", {}) | {"evaluate_every": 0}
         warnings.append("a GAN's metrics need two training and two test images, so the file has evaluate_every: 0")

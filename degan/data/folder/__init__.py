@@ -3,9 +3,11 @@
 | file | does |
 | --- | --- |
 | `tree` | lists the files below the root, and counts what is no picture |
-| `masks` | takes the segmentation masks out |
+| `masks`, `patterns` | take out the segmentation masks; match `data.masks` and `data.exclude` |
 | `layout`, `part_names` | find the parts and the classes among the folders |
 | `label_lists`, `tables` | read the labels, the patients and the split that lie beside the pictures |
+| `patients` | says whose each image is |
+| `released_rules` | guesses what no setting says; frozen |
 | `parts` | maps the labels onto the classes, and gives each sample its part |
 | `check` | looks at every picture before the first step, and keeps the facts in the cache |
 | `dicom`, `nifti` | read these formats; Pillow reads the others |

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import tables
+from degan.data.folder import released_rules, tables
 from degan.data.folder.label_lists import ALL, MISSING, PIECE, STYLEGAN, Lists, by_label, of_stylegan
 from degan.data.folder.tree import PILLOW, Folder, names_a_file
 from degan.data.names import normal, shown
@@ -23,17 +23,20 @@ _UNUSED = "list of labels beside class folders"
 _NAMES = (STYLEGAN, "metadata.csv", "metadata.jsonl", "labels.csv")
 
 
+def keep_pillows(tree: Folder, left_out: LeftOut) -> None:
+    """Remove the DICOM and NIfTI files, which the first release did not read."""
+    for folder in tree.walk():
+        left_out.add("DICOM or NIfTI file", *(file.path for file in folder.files if file.reader != PILLOW))
+        folder.files = [file for file in folder.files if file.reader == PILLOW]
+
+
 class FirstLists(Lists):
-    """The lists below a folder, from which DICOM and NIfTI files are removed; `left_out` counts what is not used."""
+    """The lists below a folder; `left_out` counts what is not used."""
 
     def __init__(self, tree: Folder, left_out: LeftOut) -> None:
         super().__init__()
         self._tree, self._left_out = tree, left_out
         self._read: dict[str, dict[str, str]] = {}
-        for folder in tree.walk():
-            left_out.add("DICOM or NIfTI file", *(file.path for file in folder.files if file.reader != PILLOW))
-            folder.files = [file for file in folder.files if file.reader == PILLOW]
-            folder.lists = [path for path in folder.lists if os.path.basename(path).lower() in _NAMES]
 
     def classes(self, folder: Folder) -> list[Folder]:
         """The pictures below `folder` by their labels in the nearest list; [] where no list sorts them.
@@ -47,7 +50,7 @@ class FirstLists(Lists):
             return []
         above = [each for each in self._tree.walk() if f"{folder.path}/".startswith(os.path.join(each.path, ""))]
         for place in reversed(above):
-            for path in place.lists:
+            for path in _lists_in(place):
                 if len(filled) > 1 and os.path.basename(path).lower() != STYLEGAN:
                     continue
                 if classes := by_label(folder, self._labels(path, place)):
@@ -57,7 +60,7 @@ class FirstLists(Lists):
     def leave_out_unused(self) -> None:
         """Note the lists that sort no pictures."""
         for folder in self._tree.walk():
-            self._left_out.add(_UNUSED, *(path for path in folder.lists if path not in self.used))
+            self._left_out.add(_UNUSED, *(path for path in _lists_in(folder) if path not in self.used))
 
     def _labels(self, path: str, place: Folder) -> dict[str, str]:
         """The labels in the list `path` by the paths of the pictures; {} for a file of another kind."""
@@ -74,6 +77,10 @@ class FirstLists(Lists):
             self._read[path], self.used[path] = by_path, ["labels"]
             self._left_out.add(MISSING, *missing)
         return by_path
+
+
+def _lists_in(folder: Folder) -> list[str]:
+    return [path for path in folder.lists if os.path.basename(path).lower() in _NAMES]
 
 
 def _read(path: Path, where: str) -> dict[str, str] | None:
@@ -132,7 +139,7 @@ def _of_table(rows: list[list[Any]]) -> list[tuple[str, Any]] | None:
     if not rows:
         return None
     titles = [re.sub("[^a-z]", "", str(title).lower()) for title in rows[0]]
-    usual = tables.FILES, tables.LABELS
+    usual = released_rules.FILES, released_rules.LABELS
     file, label = (next((titles.index(name) for name in names if name in titles), None) for names in usual)
     if (file is None or label is None) and len(rows[0]) == 2 and names_a_file(str(rows[0][0])):
         return [(row[0], row[1]) for row in rows if len(row) == 2]

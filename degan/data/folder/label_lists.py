@@ -6,6 +6,9 @@
 | `dataset.json` of StyleGAN's dataset_tool | `{"labels": [["00000/img00000000.png", 6], ...]}`, or `{"labels": null}` |
 
 A list lies beside its images, or in a folder above. A row names an image, or a folder and so all images in it.
+
+Settings name the columns. Without them the titles `label`, `split` and `patient_id` do, and else `released_rules`
+guesses, with a warning. What a list leaves unclear is not used, with a warning, unless a setting asks for it.
 """
 
 from __future__ import annotations
@@ -13,15 +16,18 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import tables
+from degan.data.folder import released_rules, tables
 from degan.data.folder.part_names import role
+from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES
 from degan.data.folder.tables import Table
 from degan.data.folder.tree import File, Folder, stem_of
+from degan.data.guesses import Guesses, line
 from degan.data.names import normal, shown
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
@@ -36,7 +42,26 @@ ALL = "all"
 PIECE = re.compile("[0-9]{5}")
 STYLEGAN = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
-_YES, _NO = ("1", "true", "yes"), ("0", "false", "no")
+# The uses of a column, each with its setting and with the plain titles that need none.
+_KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
+_STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
+_MEANINGS = {"labels": "the labels", "patients": "the patient", "split": "the parts"}
+
+
+class Column(NamedTuple):
+    """A column of a list: the list's path, the title, and the values by the path of each image that has one."""
+
+    path: str
+    title: str
+    values: dict[str, str]
+
+
+class Unclear(NamedTuple):
+    """A list that gives no labels: the reason, the folder that it is about, and the title that is most like `label`."""
+
+    error: UsageError
+    place: Folder
+    title: str | None = None
 
 
 class Lists:
@@ -45,7 +70,10 @@ class Lists:
     Attributes:
         used: for each list that is used, by its path, what it is used for: "labels", "patients" or "split".
         labels, patients, parts: by the path of each image that has one. A part is "train", "test" or "valid".
-        warnings: one sentence each.
+        guessed_patients: columns whose titles are like a patient's; see `degan.data.folder.patients`.
+        others: the columns without a use in which a value repeats.
+        unclear: the lists whose labels are not used.
+        errors: of all lists that are passed over.
     """
 
     def __init__(self) -> None:
@@ -53,7 +81,10 @@ class Lists:
         self.labels: dict[str, str] = {}
         self.patients: dict[str, str] = {}
         self.parts: dict[str, str] = {}
-        self.warnings: list[str] = []
+        self.guessed_patients: list[Column] = []
+        self.others: list[Column] = []
+        self.unclear: list[Unclear] = []
+        self.errors: list[UsageError] = []
 
     def classes(self, folder: Folder) -> list[Folder]:
         """The images below `folder` as one folder for each label; [] where no list sorts them."""
@@ -79,28 +110,43 @@ class LabelLists(Lists):
         left_out: labels without an image, and lists without use, are added.
 
     Raises:
-        UsageError: a list cannot be read, names no image, or can be read in more than one way.
+        UsageError: a list does not give what a setting asks of it.
     """
 
-    def __init__(self, tree: Folder, left_out: LeftOut, data: Data) -> None:
+    def __init__(self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> None:
         super().__init__()
-        self._data, self._left_out = data, left_out
+        self._data, self._left_out, self._guesses = data, left_out, guesses
         self._declared = {*data.class_names, *map(str, data.label_map)}
+        self._wants_labels = data.label_column not in (FOLDER, NONE)
+        given = {"labels": data.label_column, "patients": data.group_by, "split": data.part_column}
+        self._named = {use: name for use, name in given.items() if name is not None and name not in (FOLDER, NONE)}
+        self._has_file_column = False
+
         for place, path in self._lists(tree):
-            if os.path.basename(path).lower() == STYLEGAN:
-                self._read_stylegan(place, path)
-            else:
-                self._read_table(place, path)
+            try:
+                if os.path.basename(path).lower() == STYLEGAN:
+                    self._read_stylegan(place, path)
+                else:
+                    self._read_table(place, path)
+            except UsageError as error:
+                if self._named.keys() - {"patients"} or data.label_file or data.file_column:
+                    raise
+                self._pass_over(Unclear(error, place))
             if path not in self.used:
                 left_out.add(UNUSED, path)
 
         if data.label_column == NONE:
             self.labels = {file.path: ALL for file in tree.pictures()}
-        elif data.label_column not in (None, FOLDER) and not self.labels:
-            raise DataError(
-                f"data.label_column: {data.label_column!r} needs a label list, and {tree} has none; call it "
-                "labels.csv, or name it with data.label_file"
-            )
+        for key, name, is_found in (
+            ("label_column", self._named.get("labels"), self.labels),
+            ("part_column", self._named.get("split"), self.parts),
+            ("file_column", data.file_column, self._has_file_column),
+        ):
+            if name is not None and not is_found:
+                raise DataError(
+                    f"data.{key}: {name!r} needs a label list with this column, and {tree} has none; call it "
+                    f"labels.csv, name it with data.label_file, or set data.{key}: null"
+                )
 
     def _lists(self, tree: Folder) -> list[tuple[Folder, str]]:
         """Each list, with the folder whose images it names."""
@@ -131,109 +177,156 @@ class LabelLists(Lists):
 
     def _read_table(self, place: Folder, path: str) -> None:
         data, where = self._data, f"data.root: {shown(place.root / path)}"
+        titles = {*released_rules.TITLES, *self._named.values(), *filter(None, [data.file_column])}
         has_labels = data.label_file is not None or os.path.basename(path).lower().startswith("labels")
-        wants_labels = data.label_column not in (FOLDER, NONE)
         try:
-            titles = [name for name in (data.label_column, data.group_by) if name]
             table = tables.read(place.root / path, where, titles, self._declared)
         except UsageError as error:
-            self._pass_over(error, place, has_labels and wants_labels)
+            self._skip_unreadable(error, place, has_labels)
             return
-        index, named = Index(place), self._named_labels(table) if table else None
 
-        file = None
+        index, named, file = Index(place), None, None
         if table is not None:
-            rows, labels = table.rows, table.named((*tables.LABELS, *tables.DIAGNOSES)) if named is None else [named]
-            file = table.file_column(lambda column: index.count([row[column] for row in rows]), labels)
+            named = _named_column(table, "label_column", self._named["labels"]) if "labels" in self._named else None
+            labels = table.named((*LABELS, *DIAGNOSES)) if named is None else [named]
+            file = self._file_column(table, path, index, labels)
             has_labels |= bool(labels)
         if table is None or file is None:
             if table is not None and table.undecoded:
-                self._pass_over(table.undecoded, place, has_labels and wants_labels)
-            elif table is not None and _lists_classes(table, place):
-                self.warnings.append(f"{shown(path)} names none of the images, so the folders are the classes")
-            elif has_labels and wants_labels:
+                self._skip_unreadable(table.undecoded, place, has_labels)
+            elif has_labels and self._wants_labels:
                 raise DataError(
-                    f"{where} names none of the images in {place}; give it a column file_name with their paths, or "
-                    "set data.label_column: folder if the folders are the classes"
+                    f"{where} names none of the images in {place}; give it a column file_name with their paths"
                 )
             return
 
-        columns = {"patients": self._patient_column(table), "split": _split_column(table, named)}
-        if wants_labels:
-            columns["labels"] = table.label_column([file, *columns.values()], has_labels) if named is None else named
-            if columns["labels"] is None and has_labels and not _lists_classes(table, place):
-                raise DataError(
-                    f"{where} has no labels in its columns ({table.listed()}); add them, or set data.label_column to "
-                    "folder (the folders are the classes) or none"
-                )
-            if columns["labels"] is None:
-                self.warnings.append(
-                    f"{shown(path)} has no column of labels ({table.listed()}); data.label_column names one"
-                )
+        columns = {"patients": self._patient_column(table, named), "split": self._part_column(table, named)}
+        if self._wants_labels:
+            taken = [file, *columns.values()]
+            columns["labels"] = self._label_column(table, place, taken, has_labels) if named is None else named
         self._take(table, path, index, file, {use: column for use, column in columns.items() if column is not None})
 
-    def _pass_over(self, error: UsageError, place: Folder, is_needed: bool) -> None:
-        """Warn of a list that cannot be read. Raises `error` unless the classes are known without the list."""
-        data = self._data
-        is_sorted = data.label_column in (FOLDER, NONE) or (data.label_column is None and len(place.filled) > 1)
-        if is_needed or not is_sorted or data.label_file or data.group_by not in (None, FOLDER, NONE):
+    def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
+        """Warn of a list beside folders that nothing says to hold labels. Raises `error` for another one."""
+        if has_labels or len(place.filled) < 2 or self._named or self._data.file_column:
             raise error
-        self.warnings.append(f"a list is not used, although it may name labels, patients or a split: {error}")
+        self._guesses.warn(f"a list is not used, although it may name labels, patients or parts: {error}")
 
-    def _named_labels(self, table: Table) -> int | None:
-        """The column that `data.label_column` names."""
-        name = self._data.label_column
-        if name is None or name in (FOLDER, NONE):
-            return None
-        columns = [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
-        if len(columns) != 1:
-            problem = "several columns" if columns else "no column"
-            raise table.undecoded or DataError(
-                f"{table.where} has {problem} {name!r}; set data.label_column to one of {table.listed()}"
-            )
-        return columns[0]
+    def _pass_over(self, unclear: Unclear) -> None:
+        """Go on without a list, or without its labels."""
+        self.errors.append(unclear.error)
+        if self._wants_labels:
+            self.unclear.append(unclear)
+        else:
+            self._guesses.warn(f"a list is not used, although it may name patients or parts: {unclear.error}")
 
-    def _patient_column(self, table: Table) -> int | None:
+    def _file_column(self, table: Table, path: str, index: Index, labels: Sequence[int]) -> int | None:
+        def matches(column: int) -> int:
+            return index.count([row[column] for row in table.rows])
+
+        if (name := self._data.file_column) is not None:
+            if not _titled(table, name):
+                return None
+            self._has_file_column = True
+            return next(filter(matches, [_named_column(table, "file_column", name)]), None)
+
+        columns = released_rules.file_columns(table, matches, labels)
+        if len(columns) > 1:
+            guess = f"several columns of {shown(path)} name images ({table.listed(columns)}), and the first is used"
+            self._guesses.note(guess, "file_column", table.titles[columns[0]])
+        return next(iter(columns), None)
+
+    def _label_column(self, table: Table, place: Folder, taken: Sequence[int | None], has_labels: bool) -> int | None:
+        """The column of the labels where no setting names it."""
+        columns = released_rules.label_columns(table, taken, has_labels)
+        if len(columns) == 1:
+            return columns[0]
+        if columns:
+            problem = f"several columns that could be the labels ({table.listed(columns)})"
+        else:
+            problem = f"no labels in its columns ({table.listed()})"
+        error = DataError(f"{table.where} has {problem}; name one with data.label_column, or set it to folder or none")
+        if not has_labels:
+            self._guesses.warn(str(error).removeprefix("data.root: "))
+        elif self._data.label_file:
+            raise error
+        else:
+            self._pass_over(Unclear(error, place, table.titles[columns[0]] if columns else None))
+        return None
+
+    def _patient_column(self, table: Table, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
             return None
-        names = [] if name is None else [tables.plain(name)]
-        if name is None or names[0] in tables.PATIENTS:
-            names += tables.PATIENTS
-        return next(iter(table.named(names)), None)
+        if name is not None and (columns := _titled(table, name)):
+            return columns[0]
+        if name is not None and tables.plain(name) not in PATIENTS:
+            return None
+        return next((column for column in table.named(PATIENTS) if column != labels), None)
+
+    def _part_column(self, table: Table, labels: int | None) -> int | None:
+        name = self._data.part_column
+        if name is None:
+            return released_rules.part_column(table, labels)
+        return _named_column(table, "part_column", name) if name != NONE and _titled(table, name) else None
 
     def _take(self, table: Table, path: str, index: Index, file: int, columns: dict[str, int]) -> None:
         """Note what the columns say of the images that the column `file` names."""
-        known = {"labels": self.labels, "patients": self.patients, "split": self.parts}
-        expected = self._declared
-        parts = _parts(table, columns["split"]) if "split" in columns else {}
         rows = [row for row in table.rows if row[file]]
-        for row, paths in zip(rows, index.find([row[file] for row in rows], table.where), strict=True):
+        found = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
+        for row, paths in found if table.undecoded else ():
             label = row[columns["labels"]] if "labels" in columns else ""
             # The code page is a guess, which a file's name or a declared class has to confirm.
-            if table.undecoded and not ((label.isascii() or label in expected) and (paths or row[file].isascii())):
+            if table.undecoded and not (
+                (label.isascii() or label in self._declared) and (paths or row[file].isascii())
+            ):
                 raise table.undecoded
-            if not paths and label:
-                self._left_out.add(MISSING, row[file])
 
-            for use, column in columns.items():
-                value = parts.get(row[column], "") if use == "split" else _value(use, row[column])
-                for image in paths if value else ():
-                    if known[use].setdefault(image, value) != value:
-                        what = {"split": "parts"}.get(use, use)
-                        other = ", or set data.label_column: folder if the folders are the classes" * (use == "labels")
-                        raise DataError(
-                            f"{table.where} gives {shown(row[file])} two {what}, {known[use][image]} and {value}; "
-                            f"remove one of them{other}"
-                        )
-        if columns:
-            usual = {"labels": "label", "patients": "", "split": "split"}
-            self.used[path] = [
-                use
-                if tables.plain(table.titles[column]) == usual[use]
-                else f"{use} (column {shown(table.titles[column])})"
-                for use, column in sorted(columns.items())
-            ]
+        for use, column in sorted(columns.items()):
+            known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
+            try:
+                self._use(use, Column(path, table.titles[column], _values(table, use, column, found, known)), known)
+            except DataError as error:
+                if use in self._named or self._data.label_file:
+                    raise
+                self._do_without(use, error, index.place)
+        if "labels" in columns:
+            self._left_out.add(MISSING, *(row[file] for row, paths in found if not paths and row[columns["labels"]]))
+
+        for column, title in enumerate(table.titles):
+            if title and column not in (file, *columns.values()) and self._data.group_by is None:
+                values = {image: row[column] for row, paths in found if row[column] for image in paths}
+                if len(set(values.values())) < len(values):
+                    self.others.append(Column(path, title, values))
+
+    def _use(self, use: str, column: Column, known: dict[str, str]) -> None:
+        title, key = tables.plain(column.title), _KEYS[use]
+        is_guess = title not in _STANDARD[use] and title != tables.plain(self._named.get(use, ""))
+        if is_guess and use == "patients":
+            self.guessed_patients.append(column)
+            self.used.setdefault(column.path, [])
+            return
+        if is_guess:
+            guess = f"the column {shown(column.title)} of {shown(column.path)} is taken for {_MEANINGS[use]}"
+            self._guesses.note(guess, key, column.title, f"if not, name another, or write {line(key, NONE)}")
+        known |= column.values
+        self.used.setdefault(column.path, []).append(use if title in ("label", "split") else named_use(use, column))
+
+    def _do_without(self, use: str, error: DataError, place: Folder) -> None:
+        if use == "labels":
+            # Of two lists that disagree, neither is right.
+            for file in place.pictures():
+                self.labels.pop(file.path, None)
+            self._pass_over(Unclear(error, place))
+        elif use == "split":
+            self._guesses.note(f"a column of parts is not used ({error})", "part_column", NONE)
+        else:
+            self._guesses.warn(f"a column of patients is not used, so a patient may be in two parts: {error}")
+
+
+def named_use(use: str, column: Column) -> str:
+    """An entry of `Lists.used`."""
+    return f"{use} (column {shown(column.title)})"
 
 
 class Index:
@@ -244,6 +337,7 @@ class Index:
     """
 
     def __init__(self, place: Folder) -> None:
+        self.place = place
         start = len(place.path) + 1 if place.path else 0
         self._exact: dict[bytes, str] = {}
         self._whole: set[bytes] = set()
@@ -323,43 +417,53 @@ def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
 
 
-def _lists_classes(table: Table, place: Folder) -> bool:
-    """Whether a table only repeats the names of the class folders, perhaps with their numbers."""
-    names = {cell for row in (table.titles, *table.rows) for cell in row}
-    awaits_labels = {*tables.LABELS} & {*map(tables.plain, table.titles)} and not table.named(tables.LABELS)
-    is_of_patients = table.named(tables.PATIENTS) or awaits_labels
-    return len(place.filled) > 1 and not is_of_patients and {inner.name for inner in place.filled} <= names
+def _titled(table: Table, name: str) -> list[int]:
+    """The column of this very title, or else the filled ones that differ from it only in case and signs."""
+    return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
 
 
-def _split_column(table: Table, labels: int | None) -> int | None:
-    """The column of the split: by its title, or else by its values. `labels` is the column that the user has named."""
-
-    def roles(column: int) -> set[str | None]:
-        values = table.values(column)
-        return set(map(role, values)) if len(values) <= 20 else {None}
-
-    maybe = [one for one in table.named(tables.MAYBE_SPLITS) if None not in roles(one) or "train" in roles(one)]
-    flags = [
-        one
-        for one in table.named(list(tables.FLAGS))
-        if all(value.casefold() in (*_YES, *_NO) for value in table.values(one))
-        # Elsewhere than in fastai's lists, is_valid is a check of quality, which most images pass.
-        and not (
-            tables.FLAGS[tables.plain(table.titles[one])][0] == "valid"
-            and 2 * sum(row[one].casefold() in _YES for row in table.rows) > len(table.rows)
+def _named_column(table: Table, key: str, name: str) -> int:
+    """The column that `data.<key>` names. Raises UsageError: there is none, or more than one."""
+    columns = _titled(table, name)
+    if len(columns) != 1:
+        problem = "several columns" if columns else "no column"
+        raise table.undecoded or DataError(
+            f"{table.where} has {problem} {name!r}; set data.{key} to one of {table.listed()}"
         )
-    ]
-    taken = (labels, *table.named((*tables.LABELS, *tables.DIAGNOSES)))
-    others = (one for one in range(len(table.titles)) if one not in taken)
-    by_values = [one for one in others if {"train"} < roles(one) and None not in roles(one)]
-    return next(iter([*table.named(tables.SPLITS), *maybe, *flags, *by_values]), None)
+    return columns[0]
+
+
+def _values(
+    table: Table, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
+) -> dict[str, str]:
+    """The value of each image in a column.
+
+    Args:
+        rows: each with the paths of its images.
+        known: what other lists say.
+
+    Raises:
+        DataError: an image has two values.
+    """
+    parts = _parts(table, column) if use == "split" else {}
+    values: dict[str, str] = {}
+    for row, paths in rows:
+        value = parts.get(row[column], "") if use == "split" else _value(use, row[column])
+        for image in paths if value else ():
+            if (other := values.setdefault(image, known.get(image, value))) != value:
+                what = {"split": "parts"}.get(use, use)
+                raise DataError(
+                    f"{table.where} gives {shown(image)} two {what}, {other} and {value}; remove one of them"
+                )
+    return values
 
 
 def _parts(table: Table, column: int) -> dict[str, str]:
     """The part of each value of the split column that names one. Raises DataError: it is not clear what to train on."""
     values = sorted(table.values(column))
-    if answers := tables.FLAGS.get(tables.plain(table.titles[column])):
-        return {value: role(value) or answers[value.casefold() in _NO] for value in values}
+    answers = FLAGS.get(tables.plain(table.titles[column]))
+    if answers and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
+        return {value: role(value) or answers[value.casefold() in NO] for value in values}
     parts = {value: part for value in values if (part := role(value))}
     if "train" not in parts.values() and (other := next((value for value in values if value not in parts), None)):
         raise DataError(f"{table.where}: the split column has the value {shown(other)!r}; write train, val or test")

@@ -8,33 +8,35 @@
 A label list takes the place of class folders (`label_lists`). Images without either are one class.
 
 A folder that could be either a part or a class stops the run, because a wrong guess trains on the test part.
+`data.part_folders` names the parts instead, and then no name of a folder means anything.
 """
 
 from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import OUTSIDE, UNLISTED, LeftOut
 from degan.data.extras import BY_CODE
-from degan.data.folder import masks
+from degan.data.folder import first_release, masks
 from degan.data.folder.first_release import FirstLists
 from degan.data.folder.label_lists import ALL, LabelLists, Lists
 from degan.data.folder.part_names import BETWEEN_WORDS, TESTS, TRAINS, WORDS, roles
 from degan.data.folder.tree import File, Folder, names_a_file
+from degan.data.guesses import Guesses, line
+from degan.data.history import Rules
 from degan.data.names import few, normal, shown
-from degan.errors import DataError
-from degan.settings.schema.data import Data, Own
+from degan.errors import DataError, UsageError
+from degan.settings.schema.data import FOLDER, Data, Own
 
 EMPTY = "folder without images"
 OTHERS = "folder without images, but with other files"
-OUTSIDE = "image outside of a class folder"
-UNLISTED = "image without a label"
 EXPECTED = "images, or one sub-folder of images a class, in data.root itself or in data.root/train (and data.root/test)"
 
-_PLAIN = Data(name="folder")
+# The names of the parts' folders that need no setting.
+_STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Layout:
         tested: those of the test part; None where no folder is set apart for testing.
         origin: where the parts come from, for the user.
         lists: what label lists say of the images.
+        rules: by which the folder is read.
         validated: those of a validation part beside the test part.
     """
 
@@ -53,6 +56,7 @@ class Layout:
     tested: list[Folder] | None
     origin: str
     lists: Lists
+    rules: Rules
     validated: list[Folder] = field(default_factory=list)
 
     @property
@@ -63,7 +67,7 @@ class Layout:
     @property
     def is_first_release(self) -> bool:
         """Whether the folder is read as the first release did."""
-        return isinstance(self.lists, FirstLists)
+        return self.rules <= Rules.FIRST_LISTS
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
@@ -84,54 +88,60 @@ class Layout:
         return self._subfolders.get(file.path, "")
 
 
-def find(tree: Folder, left_out: LeftOut, data: Data = _PLAIN, is_first_release: bool = False) -> Layout:
+def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Layout:
     """Find the parts and the classes in a folder.
 
     Args:
         left_out: masks, images that are in no part, and folders without images, are added.
-        is_first_release: read the folder as the first release did, for one of its runs.
 
     Raises:
-        DataError: no images, or more than one reading.
+        UsageError: no images, or more than one reading.
     """
-    lists: Lists
-    if is_first_release:
-        lists = FirstLists(tree, left_out)
-    else:
-        masks.remove(tree, left_out, {*data.class_names, *map(str, data.label_map)})
-        lists = LabelLists(tree, left_out, data)
+    lists, is_first_release = _lists(tree, left_out, data, rules, guesses), rules <= Rules.FIRST_LISTS
+    by_names = data.part_folders is None
+    place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
+    homes: dict[str, Folder] = {}
 
-    place = _place_of_parts(tree, left_out)
+    def classes_of(its_role: str) -> list[Folder]:
+        homes[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
+        return _classes(homes[its_role], lists, left_out, by_names)
+
+    if lists.unclear:
+        _do_without_list(lists, tree, list(parts.values()) or [place], guesses)
     tested: list[Folder] | None = None
     validated: list[Folder] = []
-    if not roles(place.folders):
+    if not parts:
         home, origin = place, "no folders for parts"
-        classes = _classes(home, lists, left_out)
+        classes = _classes(home, lists, left_out, by_names)
     else:
-        train, tests = _parts(place, data.is_external)
-        _leave_out_loose(place, left_out)
-        home, origin = _inner(train, roles(place.folders)[train.path], left_out), f"training: {shown(train.path)}"
-        classes = _classes(home, lists, left_out)
+        first, *others = parts
+        classes, tests = classes_of(first), {its_role: parts[its_role] for its_role in others}
+        home, origin = homes[first], f"training: {shown(parts[first].path)}"
+        used = {"train": home.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
         if tests and may_lack_test and not any(part.has_pictures for part in tests.values()):
-            tested = []
+            tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
         elif tests:
-            its_role = _choose(tests, classes, lists)
-            tested = _classes(_inner(tests[its_role], its_role, left_out), lists, left_out)
+            its_role = _choose(tests, classes, lists, is_first_release)
+            tested, used["test"] = classes_of(its_role), homes[its_role].path
             if not data.classes and not data.label_map:
-                _refuse_unknown(tested, classes, train)
+                _refuse_unknown(tested, classes, parts[first])
             origin += f"; testing: {shown(tests[its_role].path)}"
             for other_role, other in tests.items():
-                if other_role == "valid" != its_role and (validated := _validated(other, classes, lists, left_out)):
+                if other_role == "valid" != its_role and (validated := _validated(classes_of, classes)):
                     origin += f"; validation: {shown(other.path)}"
+                    used["valid"] = homes["valid"].path
                 elif other_role != its_role:
                     _leave_out_part(other, left_out)
+        if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
+            guess = f"the folders {_few(list(parts.values()))} are taken for parts"
+            guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
     lists.leave_out_unused()
 
     # A site without images of a class has its empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
         classes = [inner for inner in home.folders if inner.has_pictures or not (inner.has_others or inner.folders)]
-    return Layout(classes, tested, origin, lists, validated)
+    return Layout(classes, tested, origin, lists, rules, validated)
 
 
 def as_one_class(layout: Layout) -> Layout:
@@ -139,10 +149,82 @@ def as_one_class(layout: Layout) -> Layout:
     first = layout.classes[0]
     files = [file for folder in layout.classes for file in folder.pictures()]
     everything = Folder(first.root, os.path.dirname(first.path), ALL, files)
-    return Layout([everything], None, f"{layout.origin}; the folders are patients, and no classes", layout.lists)
+    return replace(layout, classes=[everything], origin=f"{layout.origin}; the folders are patients, and no classes")
+
+
+# --- lists ----------------------------------------------------------------------------------------
+
+
+def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
+    """Remove from the tree what is no sample, and read the label lists."""
+    if rules > Rules.FIRST_LISTS:
+        masks.remove(tree, left_out, data, rules, guesses)
+        return LabelLists(tree, left_out, data, guesses)
+    first_release.keep_pillows(tree, left_out)
+    return FirstLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
+
+
+def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
+    """Where a list is unclear, take the class folders, or the labels that the first release read in it.
+
+    Args:
+        parts: the training part first.
+
+    Raises:
+        UsageError: the list's own, where there is neither.
+    """
+    first, labelled = FirstLists(tree, LeftOut()), set(lists.labels)
+    for error, place, title in lists.unclear:
+        problem = str(error).removeprefix("data.root: ")
+        inside = [file.path in labelled for file in place.pictures()]
+        if any(inside) or labelled and not inside:
+            guesses.warn(f"a list is not used: {problem}")
+            continue
+        try:
+            listed = [first.classes(part) for part in parts]
+        except UsageError:
+            raise error from None
+        if listed[0]:
+            lists.labels |= {file.path: one.name for classes in listed for one in classes for file in one.files}
+            lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first.used}
+            guess = f"the list is unclear ({problem}), so its first usual column is taken for the labels"
+            if title is None:
+                guesses.warn(guess)
+            else:
+                guesses.note(guess, "label_column", title)
+        elif parts[0].filled:
+            # Labels that other lists give to some of the folders would hide the rest.
+            lists.labels.clear()
+            guesses.note(f"the list is unclear ({problem}), so the folders are the classes", "label_column", FOLDER)
+        else:
+            raise error
 
 
 # --- parts ----------------------------------------------------------------------------------------
+
+
+def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
+    """The folders of `data.part_folders` by their roles, in the order of `WORDS`. Raises DataError."""
+    folders, parts = {normal(folder.path): folder for folder in tree.walk()}, {}
+    for its_role, path in (data.part_folders or {}).items():
+        if (part := folders.get(normal(os.path.normpath(path)))) is None:
+            raise DataError(f"data.part_folders: {tree} has no folder {path!r}; give its path relative to data.root")
+        parts[str(its_role)] = part
+    inside = [file.path for part in parts.values() for file in part.pictures()]
+    if len(known := set(inside)) < len(inside):
+        raise DataError("data.part_folders: one folder holds another; give each part a folder of its own")
+    left_out.add(OUTSIDE, *(file.path for file in tree.pictures() if parts and file.path not in known))
+    return {its_role: parts[its_role] for its_role in WORDS if its_role in parts}
+
+
+def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
+    """The folder that holds the parts, or else the classes; and the parts by their roles, the training part first."""
+    place = _place_of_parts(tree, left_out)
+    if not roles(place.folders):
+        return place, {}
+    train, tests = _parts(place, data.is_external)
+    _leave_out_loose(place, left_out)
+    return place, {roles(place.folders)[train.path]: train, **tests}
 
 
 def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
@@ -189,22 +271,23 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
     if train is None:
         raise DataError(
             f"data.root: {_and(list(parts.values()))} looks like a part for testing, and {place} has no train folder; "
-            "add one, or rename the folder if it is a class"
+            "add one, or write data.part_folders: {} if it is a class"
         )
     strangers = [folder for folder in place.filled if folder.path not in named]
     if strangers:
         raise DataError(
             f"data.root: {train} looks like the training part, and {_and(strangers)} beside it with images is no "
-            "part; move it into a class folder or away, or rename the first if it is a class"
+            "part; move it into a class folder or away, or rename the first if it is a class; "
+            "data.part_folders names the parts"
         )
     _refuse_broken(place)
     return train, parts
 
 
-def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists) -> str:
+def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
     """The role of the test part: that of the first one whose images are in classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
-    if [folder.name for folder in classes] == [ALL] and not isinstance(lists, FirstLists):
+    if [folder.name for folder in classes] == [ALL] and not is_first_release:
         sorted_roles = [its_role for its_role, part in tests.items() if part.has_pictures]
     if not sorted_roles:
         part = next(iter(tests.values()))
@@ -218,10 +301,10 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists) -> st
     return sorted_roles[0]
 
 
-def _validated(part: Folder, classes: list[Folder], lists: Lists, left_out: LeftOut) -> list[Folder]:
+def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
     """The class folders of a validation part; none where its images are not in classes, which stops no run."""
     try:
-        found = _classes(_inner(part, "valid", left_out), lists, left_out)
+        found = classes_of("valid")
     except DataError:
         return []
     return found if (found[0].name == ALL) == (classes[0].name == ALL) else []
@@ -251,8 +334,11 @@ def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
 # --- classes --------------------------------------------------------------------------------------
 
 
-def _classes(folder: Folder, lists: Lists, left_out: LeftOut) -> list[Folder]:
+def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
     """The pictures of each label in a list, or the sub-folders with pictures, or all pictures as one class.
+
+    Args:
+        by_names: whether the parts are known by their names, so that no class may have such a name.
 
     Raises:
         DataError: there are none, or a folder has lost all of its pictures.
@@ -281,6 +367,8 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut) -> list[Folder]:
             f"data.root: {folder} has no images{f' (left out: {reasons})' if reasons else ''}; expected {EXPECTED}; "
             f"for data in another format, {BY_CODE}"
         )
+    if not by_names:
+        return folder.filled
     if part := next((part for inner in folder.filled for part in _parts_below(inner)), None):
         raise DataError(
             f"data.root: {part} looks like a part, and lies within a class; "
@@ -315,7 +403,7 @@ def _refuse_doubtful(folder: Folder) -> None:
         if pair := next(([one, other] for one in train for other in test if one is not other), None):
             raise DataError(
                 f"data.root: {_and(pair)} could be parts or classes; rename them to train and test if they "
-                "are parts, or one of them if they are classes"
+                "are parts, or one of them if they are classes; data.part_folders names the parts"
             )
 
 

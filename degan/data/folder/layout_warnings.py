@@ -6,11 +6,11 @@ import os
 import re
 from collections.abc import Iterator
 
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
 from degan.data.folder.check import Facts
 from degan.data.folder.label_lists import ALL, MISSING, PIECE
-from degan.data.folder.layout import OTHERS, OUTSIDE, UNLISTED, Layout
-from degan.data.folder.parts import NO_PART, Parts
+from degan.data.folder.layout import OTHERS, Layout
+from degan.data.folder.parts import Parts
 from degan.data.folder.tree import File, Folder
 from degan.data.names import few, shown
 from degan.data.pixels import WIDE, Scale, scale_of
@@ -34,7 +34,7 @@ _OF_LABELS = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNOREC
 
 def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]:
     """The warnings about the classes, and about what is left out."""
-    yield from (*layout.lists.warnings, *parts.warnings)
+    yield from parts.warnings
     classes = parts.names
     inside = _names_inside(layout.classes[0])
     if len(inside) > 1 and len(layout.classes) == 1:
@@ -67,13 +67,10 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
     if untrained := [name for label, name in enumerate(classes) if label in tested - trained]:
         yield f"only test images of {few(untrained)}"
 
-    if left_out.get(OUTSIDE, (0, ""))[0] > len(parts.pictures):
-        yield "most images lie beside the class folders, and are left out; data.label_column: none takes them all"
-
     are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.pictures) / 10
     tables = [left_out[reason][1] for reason in _TABLES if reason in left_out]
     table = next((path for path in tables if are_no_classes or _OF_LABELS.search(os.path.basename(path))), None)
-    if table and not layout.lists.used:
+    if table and not any(layout.lists.used.values()):
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
 

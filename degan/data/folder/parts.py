@@ -1,31 +1,32 @@
 """The parts of a folder, image by image.
 
 The first of these decides on an image's part: a split column, the folders of the parts, the run's history, the
-hold-out. The hold-out keeps the images of a patient together, and those of a volume.
+hold-out. The hold-out keeps the images of a patient together, those of a volume, and copies of one image. What the
+initial weights have trained on is never tested (`degan.data.overlap`).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from degan.data.dataset_summary import LeftOut
+from degan.data import overlap
+from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_among, class_map
-from degan.data.folder import dicom, nifti, tables
 from degan.data.folder.check import Facts
 from degan.data.folder.layout import Layout
+from degan.data.folder.patients import Patients
 from degan.data.folder.tree import File
-from degan.data.history import History, Matches, hashed, match
+from degan.data.history import History, Matches, Rules, hashed, match
 from degan.data.holdout import hold_out
 from degan.data.names import normal, shown
 from degan.errors import DataError
-from degan.settings.schema.data import FOLDER, NONE, Data, Own
+from degan.settings.schema.data import Data, Own
 
 NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
-NO_PART = "image without train, val or test in the split column"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
 # The metrics of a GAN compare with two test images at least.
@@ -57,6 +58,7 @@ class Parts:
         matches: of each picture in the run's history.
         origin: where the parts come from, for the user.
         patients: of each image; "" where nothing names one.
+        contents: the digest of each image; where it is not known yet, a text that no other image has.
         warnings: one sentence each.
     """
 
@@ -66,6 +68,7 @@ class Parts:
     matches: Matches
     origin: str
     patients: list[str]
+    contents: list[str]
     warnings: list[str] = field(default_factory=list)
 
     def of(self, is_test: bool) -> list[Picture]:
@@ -73,10 +76,31 @@ class Parts:
         return [picture for picture, its in zip(self.pictures, self.is_test, strict=True) if its == is_test]
 
     def groups(self, is_test: bool) -> list[int]:
-        """A number for each image of one part; equal for those of one patient, and else for those of one file."""
-        numbers: dict[str | File, int] = {}
-        samples = zip(self.pictures, self.patients, self.is_test, strict=True)
-        return [numbers.setdefault(who or one.file, len(numbers)) for one, who, part in samples if part == is_test]
+        """A number for each image of one part; equal for those of one patient or file, and for copies."""
+        numbers: dict[bytes, int] = {}
+        samples = zip(self.joined(self.of_patients), self.is_test, strict=True)
+        return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
+
+    @property
+    def of_patients(self) -> list[bytes]:
+        """A name for each image: its patient's, or else its file's."""
+        samples = zip(self.patients, self.pictures, strict=True)
+        return [b"\0" + normal(patient) if patient else picture.file.key for patient, picture in samples]
+
+    def joined(self, groups: Sequence[bytes]) -> list[bytes]:
+        """The groups of the images, of which those with copies of one image are one."""
+        return overlap.joined(groups, self.contents, {group for group in groups if group.startswith(b"\0")})
+
+    def without(self, is_left_out: Sequence[bool]) -> Parts:
+        """The other samples."""
+        return replace(
+            self,
+            pictures=overlap.others(self.pictures, is_left_out),
+            is_test=overlap.others(self.is_test, is_left_out),
+            matches=self.matches._replace(entries=overlap.others(self.matches.entries, is_left_out)),
+            patients=overlap.others(self.patients, is_left_out),
+            contents=overlap.others(self.contents, is_left_out),
+        )
 
 
 class Labelled(NamedTuple):
@@ -103,7 +127,7 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
     counts: Counter[str] = Counter()
     for folder, _ in folders:
         counts[shown(folder.name)] += len(folder.pictures())
-    classes = class_map(data, counts)
+    classes = class_map(data, counts, by_value=layout.rules == Rules.CURRENT)
 
     pictures: list[Picture] = []
     is_test: dict[str, bool] = {}
@@ -148,62 +172,125 @@ def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: Lef
     return sorted(valid, key=lambda picture: (picture.label, picture.file.key))
 
 
-def validation_part(
-    labelled: Labelled, layout: Layout, facts: Mapping[File, Facts], parts: Parts, data: Data, left_out: LeftOut
-) -> Parts:
-    """The frames of the data's own validation part, as samples without a test part. Raises as `divide`."""
-    pictures = _frames(labelled.valid, facts, left_out)
-    patients = [""] * len(pictures) if layout.is_first_release else _patients(pictures, layout, facts, data)
-    valid = Parts(parts.names, pictures, [False] * len(pictures), Matches([]), "", patients)
-    for name, is_test in (("training", False), ("test", True)):
-        others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
-        if shared := sum(patient in others for patient in patients):
-            valid.warnings.append(
-                f"{shared:,} of {len(pictures):,} validation images are of patients who have {name} images too; give "
-                "each patient one part"
-            )
-    return valid
+@dataclass(frozen=True)
+class Divider:
+    """Gives each sample its part.
 
-
-def divide(
-    labelled: Labelled,
-    layout: Layout,
-    facts: Mapping[File, Facts],
-    earlier: History | None,
-    data: Data,
-    left_out: LeftOut,
-) -> Parts:
-    """Give each frame of the files its part.
-
-    Args:
-        facts: of all DICOM and NIfTI files; with a history, of all files.
+    Attributes:
         earlier: its samples keep their part.
-
-    Raises:
-        DataError: `data.group_by` names nothing that the images have, or leaves no test images.
+        is_resumed: whether `earlier` is the run's own history.
+        inherited: the contents on which the initial weights have trained.
     """
-    pictures = _frames(labelled.pictures, facts, left_out)
-    matches = Matches([None] * len(pictures))
-    if earlier is not None:
-        matches = match(earlier, [hashed(one.key) for one in pictures], [content_of(one, facts) for one in pictures])
-    patients = [""] * len(pictures) if layout.is_first_release else _patients(pictures, layout, facts, data)
-    parts = Parts(labelled.names, pictures, [], matches, layout.origin, patients, list(labelled.warnings))
 
-    if labelled.is_test is not None:
-        parts.is_test = [labelled.is_test[picture.file.path] for picture in pictures]
-    else:
-        _hold_out(parts, patients, data, isinstance(data.split, Own) and not layout.is_first_release)
-    parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in layout.lists.used.items())
+    labelled: Labelled
+    layout: Layout
+    patients: Patients
+    data: Data
+    earlier: History | None
+    is_resumed: bool
+    inherited: frozenset[str]
 
-    trained = {patient for patient, is_test in zip(patients, parts.is_test, strict=True) if patient and not is_test}
-    if shared := sum(is_test and patient in trained for patient, is_test in zip(patients, parts.is_test, strict=True)):
-        parts.warnings.append(
-            f"{shared:,} of {sum(parts.is_test):,} test images are of patients who have training images too, so the "
-            "test results are too good"
+    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
+        """The training and test parts.
+
+        Args:
+            facts: of all DICOM and NIfTI files; with a history, of all files. Copies are found among these only.
+
+        Raises:
+            DataError: `data.group_by` leaves no test images.
+        """
+        parts = self._undivided(self.labelled.pictures, facts, left_out)
+        parts.warnings += self.labelled.warnings
+        if self.earlier is not None:
+            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.pictures], parts.contents)
+
+        if (is_test := self.labelled.is_test) is None:
+            self._hold_out(parts)
+        else:
+            given = [is_test[picture.file.path] for picture in parts.pictures]
+            parts.is_test, warnings = overlap.after_warm_start(
+                given, parts.contents, self.inherited, parts.matches.entries, self.is_resumed
+            )
+            parts.warnings += warnings
+            if self.layout.rules == Rules.CURRENT:
+                parts = _without_copies(parts, parts.is_test, overlap.trained(parts.contents, parts.is_test), left_out)
+        used = self.layout.lists.used
+        parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
+
+        tested = [content for content, is_one in zip(parts.contents, parts.is_test, strict=True) if is_one]
+        parts.warnings += overlap.warnings(
+            tested, overlap.trained(parts.contents, parts.is_test), self.inherited, "test"
         )
-    if any(patients) and not all(patients):
-        parts.warnings.append(f"{patients.count(''):,} images name no patient; each counts as a patient of its own")
-    return parts
+        in_headers = self.patients.in_headers([picture.file for picture in parts.pictures], facts)
+        parts.warnings += overlap.of_patients(parts.patients, parts.is_test) or overlap.of_patients(
+            in_headers, parts.is_test
+        )
+        if any(parts.patients) and not all(parts.patients):
+            count = parts.patients.count("")
+            parts.warnings.append(f"{count:,} images name no patient; each counts as a patient of its own")
+        return parts
+
+    def validation_part(
+        self, files: Sequence[Picture], facts: Mapping[File, Facts], parts: Parts, left_out: LeftOut
+    ) -> Parts:
+        """The frames of the data's own validation part, as samples without a test part."""
+        valid = self._undivided(files, facts, left_out)
+        valid = _without_copies(valid, [True] * len(valid.pictures), self.inherited.union(parts.contents), left_out)
+        trained = overlap.trained(parts.contents, parts.is_test)
+        valid.warnings += overlap.warnings(valid.contents, trained, self.inherited, "validation")
+        for name, is_test in (("training", False), ("test", True)):
+            others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
+            if shared := sum(patient in others for patient in valid.patients):
+                valid.warnings.append(
+                    f"{shared:,} of {len(valid.pictures):,} validation images are of patients who have {name} images "
+                    "too; give each patient one part"
+                )
+        return valid
+
+    def _undivided(self, files: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
+        pictures = _frames(files, facts, left_out)
+        return Parts(
+            names=self.labelled.names,
+            pictures=pictures,
+            is_test=[False] * len(pictures),
+            matches=Matches([None] * len(pictures)),
+            origin=self.layout.origin,
+            patients=self.patients.of([picture.file for picture in pictures], facts),
+            contents=[content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in pictures],
+        )
+
+    def _hold_out(self, parts: Parts) -> None:
+        """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
+        is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
+        labels = [picture.label for picture in parts.pictures]
+        fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self.inherited, self.is_resumed)
+        files = [picture.file.key for picture in parts.pictures]
+        units = [("patient", parts.of_patients)] if any(parts.patients) else []
+        units += [("file", files), ("slice", [picture.key for picture in parts.pictures])]
+        if self.layout.rules == Rules.CURRENT and len(set(parts.contents)) < len(parts.contents):
+            units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
+
+        for unit, groups in units:
+            if unit != "patient" and any(parts.patients) and self.data.group_by is not None:
+                raise DataError(
+                    "data.group_by: no patient can be held out for testing, because no class has a second one; add "
+                    "patients, or set data.group_by: none"
+                )
+            parts.is_test = hold_out(labels, groups, fixed, _LEAST_AT_A_SITE if is_site else 0)
+            if any(parts.is_test):
+                break
+        if is_site and unit != "patient":
+            _top_up(parts, fixed, files)
+
+        parts.origin += "; a tenth of each class is held out for testing"
+        if unit == "patient":
+            tested = {group for group, is_test in zip(groups, parts.is_test, strict=True) if is_test}
+            parts.origin += f", by patient ({len(tested):,} of {len(set(groups)):,})"
+        elif unit == "slice" and any(parts.is_test) and len(set(files)) < len(files):
+            parts.warnings.append("no class has a second volume, so test slices come from volumes that are trained on")
+        copies = len(parts.contents) - len(set(parts.contents))
+        if copies and len(set(parts.contents)) == len(set(zip(parts.contents, parts.is_test, strict=True))):
+            parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
 def content_of(picture: Picture, facts: Mapping[File, Facts]) -> str:
@@ -226,66 +313,18 @@ def _frames(pictures: Sequence[Picture], facts: Mapping[File, Facts], left_out: 
     return frames
 
 
-def _hold_out(parts: Parts, patients: Sequence[str], data: Data, is_site: bool) -> None:
-    """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
-    labels = [picture.label for picture in parts.pictures]
-    fixed = [None if entry is None else entry.is_test for entry in parts.matches.entries]
-    files = [picture.file.key for picture in parts.pictures]
-    of_patients = [b"\0" + normal(patient) if patient else file for patient, file in zip(patients, files, strict=True)]
-    units = {"patient": of_patients} if any(patients) else {}
-    units |= {"file": files, "slice": [picture.key for picture in parts.pictures]}
-
-    for unit, groups in units.items():
-        parts.is_test = hold_out(labels, groups, fixed, _LEAST_AT_A_SITE if is_site else 0)
-        if any(parts.is_test):
-            break
-        if unit == "patient" and data.group_by is not None:
-            raise DataError(
-                "data.group_by: no patient can be held out for testing, because no class has a second one; add "
-                "patients, or set data.group_by: none"
-            )
-    if is_site and unit != "patient":
-        _top_up(parts, fixed, files)
-    parts.origin += "; a tenth of each class is held out for testing"
-    if unit == "patient":
-        tested = {group for group, is_test in zip(groups, parts.is_test, strict=True) if is_test}
-        parts.origin += f", by patient ({len(tested):,} of {len(set(groups)):,})"
-    elif unit == "slice" and any(parts.is_test) and len(set(files)) < len(files):
-        parts.warnings.append("no class has a second volume, so test slices come from volumes that are trained on")
+def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut) -> Parts:
+    are_copies = overlap.copies(parts.contents, is_measured, used)
+    paths = [picture.file.path for picture, is_copy in zip(parts.pictures, are_copies, strict=True) if is_copy]
+    parts.warnings += overlap.leave_out(paths, left_out)
+    return parts.without(are_copies)
 
 
 def _top_up(parts: Parts, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
     """Give a site with too few test images the only image of a class; other sites train on that class."""
-    frames, wanted = Counter(files), min(_LEAST_AT_A_SITE, len(files) // 2)
+    frames, copies = Counter(files), Counter(parts.contents)
+    wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):
         if sum(parts.is_test) >= wanted:
             return
-        parts.is_test[number] |= fixed[number] is None and frames[file] == 1
-
-
-def _patients(pictures: Sequence[Picture], layout: Layout, facts: Mapping[File, Facts], data: Data) -> list[str]:
-    """The patient of each picture; "" where nothing names one. Raises DataError: `data.group_by` names nothing."""
-    if data.group_by == NONE:
-        return [""] * len(pictures)
-    if data.group_by == FOLDER:
-        return [layout.folder_of(picture.file) for picture in pictures]
-
-    name = tables.plain(data.group_by or "patient")
-    keywords = [tables.plain(keyword) for keyword in dicom.IDENTIFIERS]
-    field = keywords.index(name) if name in keywords else 0 if name in tables.PATIENTS else None
-
-    def patient(file: File) -> str:
-        if listed := layout.lists.patients.get(file.path):
-            return listed
-        if field is not None and file in facts and (identifiers := facts[file].identifiers):
-            # An anonymiser may empty the patient's ID, and keeps the images of a study together.
-            return next(filter(None, identifiers[field:]), "")
-        return nifti.subject(file.path) if field == 0 else ""
-
-    patients = [patient(picture.file) for picture in pictures]
-    if data.group_by is not None and not any(patients):
-        raise DataError(
-            f"data.group_by: no label list has a column {data.group_by!r}, and no DICOM header such a field; name "
-            "your column, or set it to folder (one folder for each patient) or none"
-        )
-    return patients
+        parts.is_test[number] |= fixed[number] is None and frames[file] == copies[parts.contents[number]] == 1

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -16,16 +16,17 @@ import torch
 from degan.data import history, npz
 from degan.data.base import Content, Indices, Source, sha256_of, to_floats
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
-from degan.data.dataset_summary import LeftOut
+from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
-from degan.data.folder import dicom, layout, layout_warnings, medical, nifti
+from degan.data.folder import layout, layout_warnings, medical, patients
 from degan.data.folder.check import Checker, Facts, unreadable
-from degan.data.folder.parts import Parts, Picture, content_of, divide, label, validation_part
+from degan.data.folder.parts import Divider, Labelled, Parts, Picture, content_of, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
-from degan.data.folder.tree import DICOM, PILLOW, File, read_tree
-from degan.data.history import Entry, History
-from degan.data.names import shown
+from degan.data.folder.tree import PILLOW, File, read_tree
+from degan.data.guesses import Guesses
+from degan.data.history import Entry, History, Rules
+from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
@@ -53,7 +54,11 @@ def folder(data: Data) -> DataSet:
     before = history.of_run(data)
     if before is None and (stored := history.first_release(data)):
         before = _recovered(root, data, *stored)
-    return _read(root, data, before, is_first_release=before is not None and before.is_first_release)
+    elif before is None and (classes := history.unrecorded_classes(data)):
+        with contextlib.suppress(UsageError):
+            found = _read(root, data, None, Rules.WITHOUT_LISTS).history
+            before = found if found is not None and found.classes == classes else None
+    return _read(root, data, before, Rules.CURRENT if before is None else before.rules)
 
 
 def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
@@ -63,14 +68,14 @@ def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History 
         lambda file: file.ctime_ns <= started_ns,
         lambda file: file.mtime_ns <= started_ns,
     ]
-    for was_there in candidates:
+    for was_there, rules in itertools.product(candidates, (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)):
         with contextlib.suppress(UsageError):
-            found = _read(root, data, None, is_first_release=True, was_there=was_there).history
+            found = _read(root, data, None, rules, was_there).history
             if found is not None and found.digests[-1] == digest:
                 return found
     # A later run whose history was removed.
     with contextlib.suppress(UsageError):
-        found = _read(root, data, None, is_first_release=False, version=FIRST).history
+        found = _read(root, data, None, Rules.GUESSED, version=FIRST).history
         if found is not None and found.digests[-1] == digest:
             return found
     return None
@@ -80,7 +85,7 @@ def _read(
     root: Path,
     data: Data,
     before: History | None,
-    is_first_release: bool,
+    rules: Rules,
     was_there: Callable[[File], bool] | None = None,
     version: int = LATEST,
 ) -> DataSet:
@@ -91,21 +96,31 @@ def _read(
         was_there: which files count; None for all.
         version: of the rules for DICOM and NIfTI, unless the history has one.
     """
-    left_out = LeftOut()
-    tree = read_tree(root, left_out)
+    left_out, guesses, is_first_release = LeftOut(), Guesses(), rules <= Rules.FIRST_LISTS
+    tree = read_tree(root, left_out, data.exclude)
+    if idle := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
+        guesses.warn(f"data.exclude: nothing matches {few(idle)}; correct it, or remove it")
     reading = Reading(before.reading if before else version, data.plane)
     checker = Checker(root, tree.pictures(), reading)
     for each in tree.walk() if was_there else ():
         each.files = list(filter(was_there, each.files))
-    found = layout.find(tree, left_out, data, is_first_release)
-    if found.tested is None and data.label_column is None and _are_patients(found, checker):
-        found = layout.as_one_class(found)
+    found = patients.with_folders(layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses)
 
-    earlier = before or history.of_ancestor(data)
-    labelled = label(found, data, left_out)
-    headers = checker.check([one.file for one in labelled.pictures if earlier or one.file.reader != PILLOW])
+    earlier, inherited = before or history.of_ancestor(data), history.inherited(data, before)
+    labelled = _readable(label(found, data, left_out), checker, left_out, guesses)
+    headers = checker.check(
+        [one.file for one in labelled.pictures if earlier or inherited or one.file.reader != PILLOW]
+    )
     labelled = medical.select(labelled, headers, data, reading, left_out)
-    parts = divide(labelled, found, headers, earlier, data, left_out)
+    labels = {picture.file: picture.label for picture in labelled.pictures}
+    who = patients.Patients(labels, found, headers, data, guesses)
+    divider = Divider(labelled, found, who, data, earlier, before is not None, frozenset(inherited))
+
+    # Test files are decoded when they are first opened, so a division comes first, although it knows no copies yet.
+    if labels.keys() - headers.keys():
+        tested = divider.divide(headers, LeftOut()).of(is_test=True)
+        headers |= checker.check(list(labels), [picture.file for picture in tested])
+    parts = divider.divide(headers, left_out)
     pictures = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
     if not pictures["train"]:
         raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
@@ -134,7 +149,7 @@ def _read(
         digest=sha256_of(whole)[:DIGEST_DIGITS],
         reading=reading,
     )
-    now, changes = history.continued(before, _history(parts, files, common, is_first_release), parts.matches)
+    now, changes = history.continued(before, _history(parts, common, rules, inherited), parts.matches)
     sizes = sorted({facts.size for facts in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
@@ -149,7 +164,7 @@ def _read(
             facts = checker.check(valid_files, valid_files)
             labelled = medical.select_valid(labelled, headers | facts, data, reading, left_out)
             facts = {one.file: facts[one.file] for one in labelled.valid}
-            of_valid = validation_part(labelled, found, facts, parts, data, left_out)
+            of_valid = divider.validation_part(labelled.valid, facts, parts, left_out)
             valid, valid_warnings = _valid_source(of_valid, facts, common, min(sizes[0])), of_valid.warnings
     except DataError as error:
         # No weight depends on this part, so it stops no run.
@@ -165,6 +180,7 @@ def _read(
         scales=common.scales,
         left_out=left_out,
         warnings=[
+            *guesses.warnings,
             *layout_warnings.of_folders(found, parts, left_out),
             *valid_warnings,
             *layout_warnings.of_patients(found, parts, data),
@@ -178,6 +194,8 @@ def _read(
         changes=changes,
         ct_window=windows.most_common(1)[0][0] if windows else None,
         valid=valid,
+        proposed=guesses.proposed,
+        files=len(files) + len(labelled.valid),
     )
 
 
@@ -190,41 +208,35 @@ def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image
     return source if len(source) else None
 
 
-def _are_patients(found: layout.Layout, checker: Checker) -> bool:
-    """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
-    if found.lists.labels:
-        return False
-    if all(nifti.subject(file.path) == one.name for one in found.classes for file in one.pictures()):
-        return True
-    if not all(file.reader == DICOM for one in found.classes for file in one.pictures()):
-        return False
-    facts = checker.check([file for one in found.classes for file in one.pictures()])
-    for one in filter(lambda one: one.has_pictures, found.classes):
-        words = {dicom.identifier(word) for word in (one.name, *re.split(r"[\s_^]+", one.name))} - {""}
-        images = [file for file in one.pictures() if facts[file].identifiers]
-        if any(facts[file].identifiers[0] in words for file in images):
-            continue
-        name = _words(dicom.family_name(one.root / images[0].path)) if images else set()
-        if not name or not name <= _words(one.name):
-            return False
-    return True
+def _readable(labelled: Labelled, checker: Checker, left_out: LeftOut, guesses: Guesses) -> Labelled:
+    """Without the DICOM and NIfTI files that cannot be read, if every class has other images, which trained before."""
+    medical = [picture.file for picture in labelled.pictures if picture.file.reader != PILLOW]
+    classes = {picture.label for picture in labelled.pictures}
+    if classes != {picture.label for picture in labelled.pictures if picture.file.reader == PILLOW}:
+        return labelled
+    try:
+        checker.check(medical)
+    except DataError as error:
+        failed = {file for file in medical if not checker.knows(file)}
+        left_out.add(UNREADABLE, *(file.path for file in medical if file in failed))
+        guesses.warn(f"{len(failed):,} DICOM or NIfTI files are left out: {error}")
+        return labelled._replace(pictures=[picture for picture in labelled.pictures if picture.file not in failed])
+    return labelled
 
 
-def _words(name: str) -> set[str]:
-    return set(re.findall(r"[^\W_]+", shown(name).casefold()))
-
-
-def _history(parts: Parts, files: dict[File, Facts], common: _Common, is_first_release: bool) -> History:
+def _history(parts: Parts, common: _Common, rules: Rules, inherited: list[str]) -> History:
     return History(
         digests=(common.digest,),
         classes=parts.names,
         channels=common.channels,
         scales=common.scales,
         entries=[
-            Entry(history.hashed(picture.key), content_of(picture, files), picture.label, is_test)
-            for picture, is_test in zip(parts.pictures, parts.is_test, strict=True)
+            Entry(history.hashed(picture.key), content, picture.label, is_test)
+            for picture, content, is_test in zip(parts.pictures, parts.contents, parts.is_test, strict=True)
         ],
-        is_first_release=is_first_release,
+        is_first_release=rules <= Rules.FIRST_LISTS,
+        version=rules,
+        inherited=inherited,
         reading=common.reading.version,
     )
 

@@ -1,11 +1,11 @@
-"""The rows of a label list, and which of its columns hold the files, the labels, the patients and the split."""
+"""The header and the rows of a label list, however a program has saved it."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
 import warnings
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,31 +18,6 @@ from degan.data.names import few, reason_of, shown
 from degan.errors import DataError, UsageError
 from degan.utils import text_files
 
-# The titles of columns as `plain` gives them, the most certain first.
-FILES = ("filename", "filepath", "imagepath", "imagename", "imageid", "file", "image", "path", "id", "name")
-LABELS = ("label", "labels", "classname", "class", "category", "target")
-DIAGNOSES = ("diagnosis", "dx", "finding", "findings", "findinglabels")
-_PERSONS = ("patient", "patienten", "pat", "pt", "paciente", "subject", "subj", "participant", "person", "proband")
-_KEYS = ("id", "uid", "identifier", "number", "nummer", "num", "no", "nr", "code", "key", "pseudonym")
-PATIENTS = (
-    *("patientid", "patient"),
-    *(f"{start}{person}{key}" for start in ("", "anon") for person in _PERSONS for key in _KEYS),
-    *(f"id{person}" for person in _PERSONS),
-    *("patientname", "pid", "mrn", "subject", "participant", "caseid", "case", "lesionid"),
-)
-SPLITS = ("split", "datasplit", "traintest", "traintestsplit", "partition")
-# These are the split only if their values are the names of parts.
-MAYBE_SPLITS = ("set", "subset", "dataset", "datasets", "part", "phase", "usage", "fold")
-# Columns of yes and no, with the part that each answer means.
-FLAGS = {
-    **dict.fromkeys(("istrain", "istraining"), ("train", "test")),
-    **dict.fromkeys(("istest", "istesting"), ("test", "train")),
-    **dict.fromkeys(("isval", "isvalid", "isvalidation"), ("valid", "train")),
-}
-# These may just number the rows.
-_VAGUE_FILES = ("id", "name")
-_CAPTIONS = ("text", "caption", "captions", "prompt", "description")
-_KNOWN = {*FILES, *LABELS, *DIAGNOSES, *PATIENTS, *SPLITS}
 # How a spreadsheet, R or pandas writes an empty cell.
 _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|NaN|nan|NULL|\?")
 _WHOLE = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
@@ -82,70 +57,23 @@ class Table:
         chosen = range(len(self.titles)) if columns is None else columns
         return ", ".join(shown(self.titles[column]) for column in chosen[:20] if self.titles[column])
 
-    def file_column(self, matches: Callable[[int], int], labels: Sequence[int]) -> int | None:
-        """The column that names the images, or their folders; None without one.
-
-        Args:
-            matches: how many different cells of a column name an image or a folder.
-            labels: the columns that may hold the labels.
-        """
-        usual = self.named(FILES)
-        others = [column for column, title in enumerate(self.titles) if title and column not in (*usual, *labels)]
-        found = [column for column in usual if matches(column)]
-
-        # A number may be a file's name by chance, so a column with suffixes goes first.
-        def has_suffix(column: int) -> bool:
-            return names_a_file(min(self.values(column)))
-
-        if any(plain(self.titles[column]) not in _VAGUE_FILES for column in found):
-            return max(found, key=has_suffix)
-        found += [column for column in others if matches(column)]
-        return max(found, key=lambda column: (has_suffix(column), matches(column)), default=None)
-
-    def label_column(self, taken: Sequence[int | None], has_labels: bool) -> int | None:
-        """The column of the labels where the user names none; None without one.
-
-        Args:
-            taken: the columns of the files, the patients and the split.
-            has_labels: whether the name of the file says that one of its columns holds labels.
-
-        Raises:
-            DataError: several columns could be the labels.
-        """
-        columns = self.named((*LABELS, *DIAGNOSES))
-        if not columns and has_labels and not {*LABELS, *DIAGNOSES}.intersection(map(plain, self.titles)):
-            known = (*taken, *self.named((*_CAPTIONS, *FILES, *PATIENTS)))
-            columns = [one for one, title in enumerate(self.titles) if title and one not in known and self.values(one)]
-        if not columns:
-            return None
-
-        # A name beside its number says the same twice.
-        together = {tuple(row[column] for column in columns) for row in self.rows}
-        is_same = all(len({one[place] for one in together}) == len(together) for place in range(len(columns)))
-        if len(columns) > 1 and not (is_same and plain(self.titles[columns[0]]) in LABELS):
-            raise DataError(
-                f"{self.where} has several columns that could be the labels ({self.listed(columns)}); "
-                "name one with data.label_column"
-            )
-        return columns[0]
-
 
 def plain(title: str) -> str:
     """A title in small letters, without blanks and signs."""
     return re.sub(r"[\W_]", "", title.casefold())
 
 
-def read(path: Path, where: str, wanted: Sequence[str], labels: Collection[str] = ()) -> Table | None:
+def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> Table | None:
     """The table in a .csv, .tsv, .jsonl or .xlsx file; None where it has no rows.
 
     Args:
-        wanted: titles that the user has named.
+        wanted: titles by which the header is found.
         labels: those that the user has named; such a cell is not empty, even if it reads `NA`.
 
     Raises:
         UsageError: the file cannot be read, or is damaged.
     """
-    known, undecoded = _KNOWN | set(map(plain, wanted)), None
+    known, undecoded = set(map(plain, wanted)), None
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
     if path.suffix.lower() == ".xlsx":

@@ -11,7 +11,7 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -19,7 +19,7 @@ from typing import NamedTuple
 from PIL import Image
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import dicom, nifti
+from degan.data.folder import dicom, nifti, patterns
 from degan.data.names import normal, shown
 from degan.errors import DataError
 
@@ -30,6 +30,7 @@ _FORMATS = {
 }
 # Files that may hold the labels of the pictures beside them; see `degan.data.folder.label_lists`.
 LISTS = re.compile(r"dataset\.json|(?:labels|metadata)\.(?:csv|tsv|jsonl|xlsx?|ods)")
+EXCLUDED = "file or folder in data.exclude"
 # The readers of pictures.
 PILLOW, DICOM, NIFTI = "pillow", "dicom", "nifti"
 _SYSTEM = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information", "lost+found"}
@@ -73,6 +74,7 @@ class Folder:
         files, folders: the pictures and the sub-folders here, in the order of their normal names.
         broken, lists: the paths of the links to nothing and of the lists of labels, here.
         has_others: whether there are files here that are no pictures.
+        excluded: the patterns of `data.exclude` that have matched here.
     """
 
     root: Path
@@ -83,6 +85,7 @@ class Folder:
     broken: list[str] = field(default_factory=list)
     lists: list[str] = field(default_factory=list)
     has_others: bool = False
+    excluded: set[str] = field(default_factory=set)
 
     def __str__(self) -> str:
         return shown(self.root / self.path)
@@ -100,6 +103,15 @@ class Folder:
         """All pictures here and below."""
         return [file for folder in self.walk() for file in folder.files]
 
+    def remove(self, files: Collection[File]) -> None:
+        """Take these images out, here and below, with the folders that hold no others."""
+        self.files = [file for file in self.files if file not in files]
+        filled = self.filled
+        for folder in filled:
+            folder.remove(files)
+        emptied = {folder.path for folder in filled if not folder.has_pictures}
+        self.folders = [folder for folder in self.folders if folder.path not in emptied]
+
     def walk(self) -> Iterator[Folder]:
         """This folder and all below."""
         yield self
@@ -107,10 +119,17 @@ class Folder:
             yield from folder.walk()
 
 
-def read_tree(root: Path, left_out: LeftOut, path: str = "", above: frozenset[tuple[int, int]] = frozenset()) -> Folder:
+def read_tree(
+    root: Path,
+    left_out: LeftOut,
+    exclude: Sequence[str] = (),
+    path: str = "",
+    above: frozenset[tuple[int, int]] = frozenset(),
+) -> Folder:
     """A folder with all pictures below; what is no picture goes into `left_out`.
 
     Args:
+        exclude: patterns of the files and folders that are not read.
         path: of the folder, relative to `root`.
         above: device and inode of the folders that contain this one.
 
@@ -122,7 +141,10 @@ def read_tree(root: Path, left_out: LeftOut, path: str = "", above: frozenset[tu
     above |= {own_place}
     for entry in entries:
         inner = os.path.join(path, entry.name)
-        if entry.name.startswith((".", "~$")) or entry.name.lower() in _SYSTEM:
+        if matching := [pattern for pattern in exclude if patterns.matches(pattern, inner)]:
+            folder.excluded.update(matching)
+            left_out.add(EXCLUDED, inner)
+        elif entry.name.startswith((".", "~$")) or entry.name.lower() in _SYSTEM:
             left_out.add("hidden, or the system's own", inner)
         elif (status := _status(entry)) is None:
             folder.broken.append(inner)
@@ -130,7 +152,7 @@ def read_tree(root: Path, left_out: LeftOut, path: str = "", above: frozenset[tu
         elif (status.st_dev, status.st_ino) in above and stat.S_ISDIR(status.st_mode):
             left_out.add("link to a folder that contains the link", inner)
         elif stat.S_ISDIR(status.st_mode):
-            folder.folders.append(read_tree(root, left_out, inner, above))
+            folder.folders.append(read_tree(root, left_out, exclude, inner, above))
         elif not stat.S_ISREG(status.st_mode):
             left_out.add("no file (a socket, a pipe or a device)", inner)
         elif reader := _reader(entry):

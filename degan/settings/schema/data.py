@@ -17,7 +17,12 @@ from degan.settings.schema.base import Natural, Positive, Rate, Settings
 POINTS = ("gaussian-ring", "gaussian-grid")
 # The datasets that come from a site's own files; only these can be declared.
 OF_SITES = ("folder", "own")
-# The values of `label_column` and `group_by` that name no column.
+# The settings that say how one site's files are read.
+OF_FILES = (
+    *("exclude", "masks", "part_folders"),
+    *("label_file", "file_column", "label_column", "part_column", "group_by"),
+)
+# The values of `label_column`, `part_column` and `group_by` that name no column.
 FOLDER, NONE = "folder", "none"
 
 Text = Annotated[str, msgspec.Meta(min_length=1)]
@@ -91,8 +96,8 @@ class Own(Settings, frozen=True, tag_field="kind", tag="own"):
 class Data(Settings, frozen=True):
     """The data that the workers train on.
 
-    `classes`, `channels`, `size` and `window` declare the data of all sites. `root`, `label_file`, `label_column`,
-    `label_map` and `group_by` say how one site's files map onto that, and may differ between workers. With the split
+    `classes`, `channels`, `size` and `window` declare the data of all sites. `root`, `label_map` and the settings
+    from `exclude` to `group_by` say how one site's files map onto that, and may differ between workers. With the split
     `own` so may `batch_size`.
     """
 
@@ -118,9 +123,14 @@ class Data(Settings, frozen=True):
     window: tuple[Value, Value] | None = None
     plane: Literal["axial", "coronal", "sagittal"] | None = None
     extra_images: tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...] = ()
-    group_by: Text | None = None
+    exclude: tuple[Text, ...] = ()
+    masks: tuple[Text, ...] | None = None
+    part_folders: dict[Literal["train", "valid", "test"], Text] | None = None
     label_file: Text | None = None
+    file_column: Text | None = None
     label_column: Text | None = None
+    part_column: Text | None = None
+    group_by: Text | None = None
     label_map: dict[Text | int, Text | int | None] = {}
     validation: Annotated[float, msgspec.Meta(ge=0, le=0.5)] = 0.0
 
@@ -153,9 +163,8 @@ class Data(Settings, frozen=True):
 
     def _check_declaration(self) -> None:
         readers: dict[str, tuple[str, ...]]
-        readers = dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
-        readers |= dict.fromkeys(("label_file", "label_column"), OF_SITES[:1])
-        readers |= dict.fromkeys(("plane", "extra_images"), OF_SITES[:1])
+        readers = dict.fromkeys((*OF_FILES, "plane", "extra_images"), OF_SITES[:1])
+        readers |= dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
         values = msgspec.structs.asdict(self)
         for key, names in readers.items():
             if values[key] and self.name not in names:
@@ -163,6 +172,8 @@ class Data(Settings, frozen=True):
                     f"data.{key}: applies only to data.name {' or '.join(names)}, not {self.name}; remove it"
                 )
 
+        if self.part_folders and "train" not in self.part_folders:
+            raise SettingsError("data.part_folders: train is missing; write {train: FOLDER, test: FOLDER}, or {}")
         if self.window and self.window[0] >= self.window[1]:
             raise SettingsError("data.window: expected [lowest, highest], such as [-1000, 400]; not centre and width")
         classes = self.class_names

@@ -88,14 +88,6 @@ def test_with_a_list_the_folders_of_patients_are_no_classes(root, by_folder):
     assert train | test == dict(rows) and not {path[:6] for path in train} & {path[:6] for path in test}
 
 
-def test_a_list_that_names_no_image_does_not_make_the_folders_classes(root):
-    make(root, "Doe/1.png", "Doe/2.png", "Roe/1.png", "Roe/2.png")
-    (root / "labels.csv").write_text("file_name,label\nx.png,a\n")
-    with pytest.raises(DataError, match="names none of the images"):
-        found_in(root)
-    assert found_in(root, label_column="folder").classes == ("Doe", "Roe")
-
-
 @pytest.mark.parametrize(
     ("column", "marks", "tested"),
     [
@@ -118,9 +110,10 @@ def test_a_given_split_that_shares_patients_is_obeyed_with_a_warning(root):
     assert found.test == (3,) and found.warnings[0].startswith("1 of 3 test images are of patients")
 
 
-def test_a_split_that_is_no_part_is_refused(root):
+def test_a_split_that_is_no_part_is_refused_if_it_is_asked_for(root):
+    listed(root, "file,label,split", [(f"{n}.png", "a", n % 2) for n in range(4)])
     with pytest.raises(DataError, match="split column has the value '0'"):
-        found_in(listed(root, "file,label,split", [(f"{n}.png", "a", n % 2) for n in range(4)]))
+        found_in(root, part_column="split")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +142,7 @@ def test_images_of_masks_are_samples(root, names):
     assert sum(found.train + found.test) == 8
 
 
-@pytest.mark.parametrize("header", ["file,label,diagnosis", "file,class,category", "file,Befund,Geschlecht"])
+@pytest.mark.parametrize("header", ["file,dx,finding", "file,Befund,Geschlecht"])
 def test_an_ambiguous_label_column_is_asked_for(root, header):
     listed(root, header, [(f"{n}.png", "ab"[n % 2], "xy"[n // 4]) for n in range(8)])
     with pytest.raises(DataError, match=f"{header[5:].replace(',', ', ')}.*data.label_column"):
@@ -258,14 +251,6 @@ def test_class_folders_still_train_beside_a_list_that_labels_no_image(root, name
     (root / name).write_bytes(content)
     found = found_in(root)
     assert found.classes == ("a", "b") and name in found.warnings[0]
-
-
-def test_an_unreadable_list_of_labels_is_passed_over_only_on_request(root):
-    make(root, *(f"{'ab'[n % 2]}/{n}.png" for n in range(8)))
-    (root / "labels.xls").write_bytes(b"\xd0\xcf")
-    with pytest.raises(DataError, match="labels.xls"):
-        found_in(root)
-    assert found_in(root, label_column="folder").classes == ("a", "b")
 
 
 @pytest.mark.parametrize(

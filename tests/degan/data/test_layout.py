@@ -67,7 +67,9 @@ def test_the_usual_pairs_are_parts_and_no_classes(tmp_path, train, test):
     assert train.rpartition("/")[0] in found.parts and "a tenth" not in found.parts
     assert paths(tmp_path, "test") == [f"{test}/a/t.png"]
     assert all(path.startswith(train) for path in paths(tmp_path, "train"))
-    assert found.warnings == ("no test images of b",)
+    told = found_in(tmp_path, **found.proposed)
+    assert (told.warnings, told.digest) == (("no test images of b",), found.digest)
+    assert len(found.warnings) == 1 + bool(found.proposed)
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ PRIVATE = {
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "bus.on_isolation", "run.log_every"),
     *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
     "data.extra_images",
+    *("data.exclude", "data.masks", "data.part_folders", "data.file_column", "data.part_column"),
     "run.log",
     "run.record",
     "run.evaluate_batch_size",

@@ -98,6 +98,12 @@ TABLE = {
     **dict.fromkeys(
         ("data.group_by", "data.label_file", "data.label_column", "init_from"), Row(None, (None, "x"), ("", 1, []))
     ),
+    **dict.fromkeys(("data.file_column", "data.part_column"), Row(None, (None, "x"), ("", 1, []))),
+    "data.exclude": Row((), ([], ["a", "*_b.png"]), ("a", [""], [1], None)),
+    "data.masks": Row(None, (None, [], ["a", "*_b.png"]), ("a", [""], [1])),
+    "data.part_folders": Row(
+        None, (None, {}, {"train": "a", "valid": "b", "test": "c"}), ({"test": "a"}, {"train": "a", "x": "b"}, ["a"])
+    ),
     "data.label_map": Row({}, ({"a": "b", 0: 1, "c": None},), (["a"], {"a": ["b"]}, None)),
     "data.split[classes].groups": Row(
         NEEDED, ([[0]], [[LARGEST]], [[0]] * 5), ([], [[]], [[-1]], [[LARGEST + 1]], [0], None)

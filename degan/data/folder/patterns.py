@@ -1,0 +1,64 @@
+"""The patterns of `data.exclude` and `data.masks`, and the patterns that describe given files.
+
+As in `.gitignore`, a pattern names a file, or a folder with all that it holds, at any depth; with a leading `/` only
+directly in the root. `*` and `?` stay within a name, `**` does not, and `[0-9]` is one of these characters.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import glob
+import re
+import unicodedata
+from collections.abc import Iterator, Sequence
+
+_TOKEN = re.compile(r"\*\*/|\*\*|\[!?\]?[^\]]*\]|.", re.DOTALL)
+_WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+# After so many patterns the remaining files are listed by their paths.
+_MOST_PATTERNS = 20
+
+
+def matches(pattern: str, path: str) -> bool:
+    """Whether a pattern names this path, which is relative to the root, or a folder above it."""
+    return _compiled(pattern).search(unicodedata.normalize("NFC", path)) is not None
+
+
+def describe(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]]:
+    """A few patterns that match all of `paths` and none of `others`, each with the paths that it adds."""
+    found: dict[str, list[str]] = {}
+    rest = list(paths)
+    while rest and len(found) < _MOST_PATTERNS:
+        fitting = [one for one in dict.fromkeys(_candidates(rest[0])) if not any(matches(one, path) for path in others)]
+        pattern = max(fitting, key=lambda one: sum(matches(one, path) for path in rest))
+        found[pattern] = [path for path in rest if matches(pattern, path)]
+        rest = [path for path in rest if not matches(pattern, path)]
+    return found | {f"/{glob.escape(path)}": [path] for path in rest}
+
+
+@functools.cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    pattern = re.sub(r"^\./", "/", unicodedata.normalize("NFC", pattern))
+    tokens = _TOKEN.findall(pattern.strip("/"))
+    body = "".join(_WILDCARDS.get(token) or fnmatch.translate(token)[:-2] for token in tokens)
+    return re.compile(f"{'^' if pattern.startswith('/') else '(?:^|/)'}{body}(?:/|$)", re.DOTALL)
+
+
+def _candidates(path: str) -> Iterator[str]:
+    """Patterns that match a path, the most readable first."""
+
+    def general(text: str) -> str:
+        return re.sub(r"\*?\d+\*?", "*", text)
+
+    *folders, name = glob.escape(path).split("/")
+    yield from reversed(folders)
+    stem = re.sub(r"(?i)(\.nii\.gz|\.\w+)$", "", name)
+    for word in re.finditer(r"[-_. ]?[^\W\d_]+[-_. ]?", stem):
+        if word.start():
+            yield general(f"*{name[word.start() :]}")
+        yield f"{'*' if word.start() else ''}{word[0]}*"
+    for word in re.finditer(r"[-_. ][^\W\d_]+", stem):
+        yield from (general(f"*{name[word.start() :]}"), f"*{word[0]}*")
+    yield from (name, general(name))
+    yield from ("/" + "/".join(folders[:depth]) for depth in range(1, len(folders) + 1))
+    yield "/" + "/".join([*folders, name])

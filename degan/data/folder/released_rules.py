@@ -1,0 +1,226 @@
+"""The rules by which degan guesses what no setting says. They are frozen: stored runs are read by them.
+
+| guess | setting that replaces it |
+| --- | --- |
+| which files are masks | `data.masks` |
+| the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
+| whether the folders are patients | `data.label_column` |
+
+Add no rule and no word here. The callers warn of each guess, and for a new run drop one that the data contradicts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from degan.data.folder import dicom, nifti
+from degan.data.folder.check import Facts
+from degan.data.folder.part_names import role
+from degan.data.folder.tables import Table, plain
+from degan.data.folder.tree import DICOM, File, Folder, names_a_file, stem_of
+from degan.data.names import shown
+
+# --- masks ----------------------------------------------------------------------------------------
+
+_MASKS = "masks?|d?seg|segm|segs|segmentations?|labels?|gt|ground[-_ ]?truths?|annotations?|annot"
+_IMAGES = "images?|imaging|imgs?|scans?|volumes?|frames?|raw|orig|originals?|ct|mri?|t1|t1ce|t1[cnw]|t2[fw]?|flair"
+_WORD_FOR_MASK = re.compile(rf"[\W_](?:{_MASKS})(?:[\W_]\d{{1,2}})?$|^(?:{_MASKS})(?![^\W_\d])|(?<=\d)(?:{_MASKS})$")
+# nnU-Net numbers the channels of an image: _0000.
+_WORD_FOR_IMAGE = re.compile(rf"[\W_](?:{_IMAGES}|000\d)$|^(?:{_IMAGES})(?![^\W_\d])")
+_OF_MASKS, _OF_IMAGES = (
+    re.compile(rf"(?:.*[\W_])?(?:{words})(?:tr|ts|[\W_].*)?", re.IGNORECASE) for words in (_MASKS, _IMAGES)
+)
+HINT = re.compile(r"mask|segm|label|anno|truth|trimap|manual|lesion|target|(?<![a-z])(?:segs?|gt|ann|rois?)(?![a-z])")
+_LOOKED_AT = 3
+
+
+def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], bool | None]) -> Iterator[File]:
+    """The masks below a folder.
+
+        3.png, 3_mask.png           also mask_3.png, 3_mask_1.png, 3-seg.png, 3_gt.png; 3_t1.nii.gz, 3_seg.nii.gz
+        images/3.png, masks/3.png   also labels/, annotations/, imagesTr/ and labelsTr/
+
+    Such a file is a mask only if its image is there. Where names only hint at masks (3_lesion.png, SegmentationClass/
+    beside JPEGImages/), the masks must be flat, and the images beside them not.
+
+    Args:
+        labels: those that the user has declared; a folder of such a name is a class.
+        is_flat: whether an image has only a few values; None where it cannot be read.
+    """
+    files, folders = folder.files, list(folder.folders)
+    if any(map(_is_named_mask, files)):
+        names = {name for file in files if not _is_named_mask(file) for name in _names(file)}
+        named = {file for file in files if _is_named_mask(file) and _core(file) in names}
+        yield from (file for file in files if file in named)
+        files = [file for file in files if file not in named]
+
+    if candidates := [inner for inner in folders if _OF_MASKS.fullmatch(inner.name) and inner.name not in labels]:
+        beside = [inner for inner in folders if _OF_IMAGES.fullmatch(inner.name) and inner not in candidates]
+        names = {name for file in replace(folder, files=files, folders=beside).pictures() for name in _names(file)}
+        for inner in candidates:
+            if 2 * sum(_core(file) in names for file in inner.pictures()) > len(inner.pictures()):
+                yield from inner.pictures()
+                folders.remove(inner)
+
+    def are_masks(hinted: list[File], images: list[File]) -> bool:
+        kinds = ((hinted, True), (images, False))
+        return bool(hinted and images) and all(is_flat(file) is flat for some, flat in kinds for file in spread(some))
+
+    hinted = [file for file in files if HINT.search(_stem(file))]
+    if hinted and are_masks(hinted, others := [file for file in files if not HINT.search(_stem(file))]):
+        yield from hinted
+        files = others
+
+    if candidates := [inner for inner in folders if HINT.search(inner.name.casefold()) and inner.name not in labels]:
+        beside = [inner for inner in folders if not HINT.search(inner.name.casefold())]
+        images = replace(folder, files=files, folders=beside).pictures()
+        for inner in candidates:
+            if are_masks(inner.pictures(), images):
+                yield from inner.pictures()
+                folders.remove(inner)
+
+    for inner in folders:
+        yield from masks(inner, labels, is_flat)
+
+
+def spread(files: list[File]) -> list[File]:
+    """The few files whose pixels stand for all of these."""
+    return files[:: -(-len(files) // _LOOKED_AT)]
+
+
+def _stem(file: File) -> str:
+    return stem_of(file.path.rpartition("/")[2]).casefold()
+
+
+def _is_named_mask(file: File) -> bool:
+    return _WORD_FOR_MASK.search(_stem(file)) is not None
+
+
+def _core(mask: File) -> str:
+    """The name of a mask without its word for a mask."""
+    return _WORD_FOR_MASK.sub("", _stem(mask)).strip("_-. ")
+
+
+def _names(image: File) -> tuple[str, str]:
+    """The name of an image, and the same without its word for an image."""
+    return _stem(image), _WORD_FOR_IMAGE.sub("", _stem(image)).strip("_-. ")
+
+
+# --- columns --------------------------------------------------------------------------------------
+
+# The titles of columns as `plain` gives them, the most certain first.
+FILES = ("filename", "filepath", "imagepath", "imagename", "imageid", "file", "image", "path", "id", "name")
+LABELS = ("label", "labels", "classname", "class", "category", "target")
+DIAGNOSES = ("diagnosis", "dx", "finding", "findings", "findinglabels")
+_PERSONS = ("patient", "patienten", "pat", "pt", "paciente", "subject", "subj", "participant", "person", "proband")
+_KEYS = ("id", "uid", "identifier", "number", "nummer", "num", "no", "nr", "code", "key", "pseudonym")
+PATIENTS = (
+    *("patientid", "patient"),
+    *(f"{start}{person}{key}" for start in ("", "anon") for person in _PERSONS for key in _KEYS),
+    *(f"id{person}" for person in _PERSONS),
+    *("patientname", "pid", "mrn", "subject", "participant", "caseid", "case", "lesionid"),
+)
+SPLITS = ("split", "datasplit", "traintest", "traintestsplit", "partition")
+# These are the split only if their values are the names of parts.
+MAYBE_SPLITS = ("set", "subset", "dataset", "datasets", "part", "phase", "usage", "fold")
+# Columns of yes and no, with the part that each answer means.
+FLAGS = {
+    **dict.fromkeys(("istrain", "istraining"), ("train", "test")),
+    **dict.fromkeys(("istest", "istesting"), ("test", "train")),
+    **dict.fromkeys(("isval", "isvalid", "isvalidation"), ("valid", "train")),
+}
+# These may just number the rows.
+_VAGUE_FILES = ("id", "name")
+_CAPTIONS = ("text", "caption", "captions", "prompt", "description")
+TITLES = {*FILES, *LABELS, *DIAGNOSES, *PATIENTS, *SPLITS}
+YES, NO = ("1", "true", "yes"), ("0", "false", "no")
+
+
+def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
+    """The columns that may name the images, or their folders; the first is taken.
+
+    Args:
+        matches: how many different cells of a column name an image or a folder.
+        labels: the columns that may hold the labels.
+    """
+    usual = table.named(FILES)
+    others = [column for column, title in enumerate(table.titles) if title and column not in (*usual, *labels)]
+    found = [column for column in usual if matches(column)]
+
+    # A number may be a file's name by chance, so a column with suffixes goes first.
+    def has_suffix(column: int) -> bool:
+        return names_a_file(min(table.values(column)))
+
+    if any(plain(table.titles[column]) not in _VAGUE_FILES for column in found):
+        return [max(found, key=has_suffix)]
+    found += [column for column in others if matches(column)]
+    return sorted(found, key=lambda column: (has_suffix(column), matches(column)), reverse=True)
+
+
+def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -> list[int]:
+    """The columns that may hold the labels; with more than one the list is unclear.
+
+    Args:
+        taken: the columns of the files, the patients and the parts.
+        has_labels: whether the name of the file says that one of its columns holds labels.
+    """
+    columns = table.named((*LABELS, *DIAGNOSES))
+    if not columns and has_labels and not {*LABELS, *DIAGNOSES}.intersection(map(plain, table.titles)):
+        known = (*taken, *table.named((*_CAPTIONS, *FILES, *PATIENTS)))
+        columns = [one for one, title in enumerate(table.titles) if title and one not in known and table.values(one)]
+
+    # A name beside its number says the same twice.
+    together = {tuple(row[column] for column in columns) for row in table.rows}
+    is_same = all(len({one[place] for one in together}) == len(together) for place in range(len(columns)))
+    return columns[:1] if columns and is_same and plain(table.titles[columns[0]]) in LABELS else columns
+
+
+def part_column(table: Table, labels: int | None) -> int | None:
+    """The column of the split: by its title, or else by its values. `labels` is the column that the user has named."""
+
+    def roles(column: int) -> set[str | None]:
+        values = table.values(column)
+        return set(map(role, values)) if len(values) <= 20 else {None}
+
+    maybe = [one for one in table.named(MAYBE_SPLITS) if None not in roles(one) or "train" in roles(one)]
+    flags = [
+        one
+        for one in table.named(list(FLAGS))
+        if all(value.casefold() in (*YES, *NO) for value in table.values(one))
+        # Elsewhere than in fastai's lists, is_valid is a check of quality, which most images pass.
+        and not (
+            FLAGS[plain(table.titles[one])][0] == "valid"
+            and 2 * sum(row[one].casefold() in YES for row in table.rows) > len(table.rows)
+        )
+    ]
+    taken = (labels, *table.named((*LABELS, *DIAGNOSES)))
+    others = (one for one in range(len(table.titles)) if one not in taken)
+    by_values = [one for one in others if {"train"} < roles(one) and None not in roles(one)]
+    return next(iter([*table.named(SPLITS), *maybe, *flags, *by_values]), None)
+
+
+# --- folders --------------------------------------------------------------------------------------
+
+
+def are_patients(folders: Sequence[Folder], look_at: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
+    """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
+    if all(nifti.subject(file.path) == one.name for one in folders for file in one.pictures()):
+        return True
+    if not all(file.reader == DICOM for one in folders for file in one.pictures()):
+        return False
+    facts = look_at([file for one in folders for file in one.pictures()])
+    for one in filter(lambda one: one.has_pictures, folders):
+        words = {dicom.identifier(word) for word in (one.name, *re.split(r"[\s_^]+", one.name))} - {""}
+        images = [file for file in one.pictures() if facts[file].identifiers]
+        if any(facts[file].identifiers[0] in words for file in images):
+            continue
+        name = _words(dicom.family_name(one.root / images[0].path)) if images else set()
+        if not name or not name <= _words(one.name):
+            return False
+    return True
+
+
+def _words(name: str) -> set[str]:
+    return set(re.findall(r"[^\W_]+", shown(name).casefold()))

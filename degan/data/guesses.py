@@ -1,0 +1,101 @@
+"""What a reading of the data has guessed because no setting said it, and the settings that would say it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from degan.data.names import shown
+from degan.settings import yaml_text
+from degan.settings.schema.data import NONE
+
+# A column with fewer values holds categories, such as sex or scanner.
+LEAST_PATIENTS = 5
+# A longer value is cut in a warning; `data.json` has all of it.
+_MOST_CHARACTERS = 300
+
+
+class Guesses:
+    """The guesses of one reading.
+
+    Attributes:
+        warnings: one sentence for each guess, with the line to write.
+    """
+
+    def __init__(self) -> None:
+        self.warnings: list[str] = []
+        self._values: dict[str, list[Any]] = {}
+
+    def note(self, guess: str, key: str, value: Any, otherwise: str = "") -> None:
+        """Warn of a guess, and propose the value of `data.<key>` that confirms it.
+
+        Args:
+            otherwise: the clause that says what to write if the guess is wrong.
+        """
+        self.propose(key, value)
+        self.warn(f"{guess}; to confirm, write {line(key, value)}{f'; {otherwise}' if otherwise else ''}")
+
+    def warn(self, text: str) -> None:
+        """Add a warning, once."""
+        if text not in self.warnings:
+            self.warnings.append(text)
+
+    def propose(self, key: str, value: Any) -> None:
+        """Propose a value for `data.<key>`."""
+        if value not in self._values.setdefault(key, []):
+            self._values[key].append(value)
+
+    @property
+    def proposed(self) -> dict[str, Any]:
+        """The proposed values by key, except where two lists call for different ones."""
+        return {key: values[0] for key, values in self._values.items() if len(values) == 1}
+
+
+def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], guesses: Guesses) -> None:
+    """Warn of the unused columns whose values repeat as a patient's would; the run does not use them.
+
+    Of those in which nearly every value has one label, the one with the fewest values is proposed.
+
+    Args:
+        columns: by title, the value of each sample; "" for none.
+        labels: of each sample.
+    """
+    repeating, pure = [], {}
+    for title, values in columns.items():
+        counts = Counter(filter(None, values))
+        pairs = {(value, label) for value, label in zip(values, labels, strict=True) if value}
+        repeats_labels = len(pairs) == len({label for _, label in pairs})
+        repeated = sum(count for count in counts.values() if count > 1)
+        if len(counts) >= LEAST_PATIENTS and 10 * repeated >= len(values) and not repeats_labels:
+            repeating.append(title)
+            if 10 * (len(pairs) - len(counts)) <= sum(count > 1 for count in counts.values()):
+                pure[title] = len(counts)
+    if not repeating:
+        return
+
+    likely = min(pure, key=pure.__getitem__, default=repeating[0])
+    if pure:
+        guesses.propose("group_by", likely)
+    guesses.warn(
+        f"the values of {', '.join(map(shown, repeating))} repeat as a patient's would, and are not used, so a patient "
+        f"may be in two parts; write {line('group_by', likely)} if that names the patients, or {line('group_by', NONE)}"
+    )
+
+
+def line(key: str, value: Any) -> str:
+    """A setting of the data as the user writes it."""
+    text = as_yaml(value)
+    return f"data.{key}: {text if len(text) <= _MOST_CHARACTERS else f'{text[:_MOST_CHARACTERS]}...'}"
+
+
+def as_yaml(value: Any) -> str:
+    """A text, or a list or block of texts, as YAML on one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key}: {as_yaml(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(as_yaml, value))}]"
+    is_plain = re.fullmatch(r"[^\W\d]\w*", value) and yaml_text.parse(value) == value
+    return shown(value if is_plain else json.dumps(value, ensure_ascii=False))

@@ -1,0 +1,248 @@
+"""The arrays of an .npz file: its images, and what the other arrays say of each.
+
+A key is a word for images or labels, or any other name, and perhaps a word for a part: `train_images`, `y_test`,
+`val_patient_id`. An array with one value for each image is a column, as of a label list.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import zipfile
+import zlib
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from degan.data.dataset_summary import MASK, NO_PART, LeftOut
+from degan.data.extras import BY_CODE
+from degan.data.folder import patterns
+from degan.data.folder.part_names import role
+from degan.data.folder.tables import plain
+from degan.data.folder.tree import EXCLUDED
+from degan.data.guesses import Guesses
+from degan.data.names import few, reason_of, shown
+from degan.errors import DataError
+from degan.settings.schema.data import NONE, Data
+
+_KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dict.fromkeys(
+    ("labels", "label", "y", "targets"), "labels"
+)
+# The columns that name the patients without a setting.
+_PATIENTS = ("patientid", "patient")
+
+# By role, then "images", "labels", or the name of a column.
+_Parts = dict[str, dict[str, np.ndarray]]
+
+
+class Samples(NamedTuple):
+    """Images or volumes, (n, slices, H, W, C), with the label and the patient of each as text; "" for none."""
+
+    images: np.ndarray
+    labels: list[str]
+    patients: list[str]
+
+
+class Arrays(NamedTuple):
+    """The content of a file.
+
+    Attributes:
+        samples: the training part and the test part.
+        is_test: of each of them.
+        valid: a validation part beside the test part; None without one.
+        columns: the unused ones, by name.
+    """
+
+    samples: Samples
+    is_test: list[bool]
+    valid: Samples | None
+    columns: dict[str, list[str]]
+
+
+def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses) -> Arrays:
+    """Read a file. Raises DataError: it cannot be read, or holds something else."""
+    try:
+        with open(file, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
+            keys = _wanted(list(archive), left_out, data, guesses)
+            parts, names, others = _parts(archive, keys, has_labels=data.label_column != NONE)
+    except (OSError, ValueError, EOFError, TypeError, zipfile.BadZipFile, zlib.error) as error:
+        raise DataError(f"{where} cannot be read ({reason_of(error)}); replace it, or {BY_CODE}") from None
+    if not ("train" in parts or parts and data.is_external) or not all("images" in part for part in parts.values()):
+        raise DataError(f"{where} has the arrays {few(keys)}; expected train_images and train_labels, or {BY_CODE}")
+
+    first = next(iter(parts.values()))
+    columns = [name for name in first if name not in _KINDS and all(name in part for part in parts.values())]
+    label, part_column, patient = (
+        _column(key, name, columns, where)
+        for key, name in (
+            ("label_column", data.label_column),
+            ("part_column", data.part_column),
+            ("group_by", data.group_by),
+        )
+    )
+    if data.group_by is None:
+        patient = next((name for name in columns if plain(name) in _PATIENTS and name != label), None)
+    for part in parts.values() if label else ():
+        part["labels"] = part[label or ""]
+    _drop_masks(parts, file, left_out, guesses)
+    if part_column is not None:
+        parts = _divided(parts, part_column, where, file, left_out)
+
+    unused = [key for key, name in others.items() if name not in (label, part_column, patient)]
+    if unused and data.label_column != NONE:
+        guesses.warn(
+            f"the arrays {few(unused)} are not used; name them in data.label_column, data.part_column, data.group_by, "
+            "data.masks or data.exclude"
+        )
+
+    def samples_of(part: dict[str, np.ndarray]) -> Samples:
+        images, named = _images(part["images"], where), dict(zip(map(str, range(len(names))), names, strict=True))
+        labels = [named.get(one, one) for one in _labels(part.get("labels"), len(images), where, data)]
+        return Samples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
+
+    apart = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
+    each = list(map(samples_of, parts.values()))
+    kinds = {(one.images.shape[1:], one.images.dtype) for one in each}
+    if len(kinds) > 1 or len({"labels" in part for part in parts.values()}) > 1:
+        raise DataError(f"{where}: its parts differ in shape, in type or in having labels; correct it, or {BY_CODE}")
+
+    valid = None
+    if apart is not None:
+        # No weight depends on this part, so one that does not fit stops no run.
+        with contextlib.suppress(DataError):
+            found = samples_of(apart)
+            valid = found if (found.images.shape[1:], found.images.dtype) in kinds else None
+        left_out.add(
+            "validation image that is unlike the others", *[file.name] * (0 if valid else len(apart["images"]))
+        )
+    return Arrays(
+        Samples(
+            np.concatenate([one.images for one in each]),
+            [label for one in each for label in one.labels],
+            [patient for one in each for patient in one.patients],
+        ),
+        is_test=[name != "train" for name, part in parts.items() for _ in part["images"]],
+        valid=valid,
+        columns={
+            name: [text for part in parts.values() for text in _texts(part[name].ravel())]
+            for name in columns
+            if name not in (label, part_column, patient)
+        },
+    )
+
+
+def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) -> list[str]:
+    """The keys that neither `data.exclude` nor `data.masks` matches."""
+    dropped = set()
+    for setting, reason, given in (("exclude", EXCLUDED, data.exclude), ("masks", MASK, data.masks or ())):
+        for pattern in given:
+            matched = [key for key in keys if patterns.matches(pattern, key)]
+            if not matched:
+                guesses.warn(f"data.{setting}: no array matches {shown(pattern)}; correct it, or remove it")
+            left_out.add(reason, *(key for key in matched if key not in dropped))
+            dropped.update(matched)
+    return [key for key in keys if key not in dropped]
+
+
+def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
+    """The arrays by part; the names of the classes; and the name of each other key without its word for a part."""
+    parts: _Parts = {}
+    names, others = [], {}
+    for key in keys:
+        words = re.split("[_ -]", key.lower())
+        kinds, roles = [_KINDS[one] for one in words if one in _KINDS], list(filter(None, map(role, words)))
+        if len(kinds) == 1 and len(words) == 1 + len(roles):
+            if has_labels or kinds == ["images"]:
+                parts.setdefault(roles[0] if roles else "train", {})[kinds[0]] = archive[key]
+        elif key == "class_names":
+            names = _texts(archive[key].ravel()) if has_labels else []
+        else:
+            others[key] = "_".join(word for word in words if not role(word)), roles[0] if roles else "train"
+
+    for key, (name, its_role) in others.items():
+        # An array of objects cannot be read, and is not needed.
+        with contextlib.suppress(ValueError, KeyError):
+            array, images = archive[key], parts[its_role]["images"]
+            if array.shape in (images.shape[:1], (*images.shape[:1], 1)) and name not in _KINDS:
+                parts[its_role][name] = array
+    return parts, names, {key: name for key, (name, _) in others.items()}
+
+
+def _column(key: str, name: str | None, columns: list[str], where: str) -> str | None:
+    """The column that `data.<key>` names; None where it names none. Raises DataError: there is no such array."""
+    if name is None or name == NONE:
+        return None
+    if (found := next((column for column in columns if plain(column) == plain(name)), None)) is None:
+        raise DataError(
+            f"{where} has no array {name!r} with one value for each image; set data.{key} to "
+            f"{f'one of {few(columns)}, or to ' * bool(columns)}null"
+        )
+    return found
+
+
+def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) -> None:
+    """Remove labels that are images themselves."""
+
+    def sides(array: np.ndarray) -> list[int]:
+        return [side for side in array.shape[1:] if side > 4]
+
+    labelled = [part for part in parts.values() if "labels" in part]
+    if labelled and all(
+        len(sides(one["labels"])) > 1 and sides(one["labels"]) == sides(one["images"]) for one in labelled
+    ):
+        left_out.add(MASK, *[file.name] * sum(len(part.pop("labels")) for part in labelled))
+        guesses.note("the labels have the size of the images, so they are masks, and no classes", "label_column", NONE)
+
+
+def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
+    """The parts that a column gives. Raises DataError: it marks nothing for training, or the keys name parts too."""
+    if len(parts) > 1:
+        raise DataError(f"{where} has its parts in the keys already; set data.part_column: null")
+    (whole,) = parts.values()
+    roles = np.array([role(text) or "" for text in _texts(whole[column].ravel())])
+    if "train" not in roles:
+        raise DataError(f"{where}: data.part_column {column} marks no image as train; write train, val or test there")
+    left_out.add(NO_PART, *[file.name] * int((roles == "").sum()))
+    present = [name for name in ("train", "test", "valid") if name in roles]
+    return {name: {key: array[roles == name] for key, array in whole.items()} for name in present}
+
+
+def _texts(array: np.ndarray) -> list[str]:
+    """The values of a flat array as shown; bytes are UTF-8."""
+    return [shown(os.fsdecode(value) if isinstance(value, bytes) else str(value)) for value in array.tolist()]
+
+
+def _images(array: np.ndarray, where: str) -> np.ndarray:
+    """An array of images or volumes as (n, slices, H, W, C). Raises DataError: it is none."""
+    if array.ndim not in (3, 4) or not array.size or array.dtype.kind not in "uif" or not np.isfinite(array).all():
+        shape = " x ".join(map(str, array.shape))
+        raise DataError(
+            f"{where} has an array of {shape} {array.dtype}; expected images of finite numbers, or {BY_CODE}"
+        )
+    if array.ndim == 3:
+        return array[:, None, :, :, None]
+    if array.shape[3] in (1, 3, 4):
+        return array[:, None]
+    return array.transpose(0, 2, 3, 1)[:, None] if array.shape[1] in (1, 3) else array[..., None]
+
+
+def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> list[str]:
+    """The label of each image as text; "" without labels. Raises DataError: they are no classes."""
+    if array is None:
+        return [""] * count
+    if array.shape[:1] != (count,):
+        raise DataError(f"{where} has {count:,} images, and labels of the shape {array.shape}; correct it")
+    array = array.reshape(count, -1)
+    if array.dtype.kind in "US" and array.shape[1] == 1:
+        return _texts(array[:, 0])
+    if array.dtype.kind in "buif" and np.isfinite(array).all() and (array % 1 == 0).all():
+        if array.shape[1] == 1:
+            return [str(int(label)) for label in array[:, 0]]
+        if np.isin(array, (0, 1)).all() and (array.sum(axis=1) == 1).all():
+            return [str(label) for label in array.argmax(axis=1)]
+    # Such as the grades 1.0 and 1.5; without a declaration they may as well be measurements.
+    if array.dtype.kind == "f" and array.shape[1] == 1 and (data.classes or data.label_map):
+        return [f"{label:g}" for label in array[:, 0].tolist()]
+    raise DataError(f"{where} does not give each image one class; set data.label_column: none, or {BY_CODE}")

@@ -1,0 +1,142 @@
+"""Keeps what a model has trained on out of the parts that measure it: copies, and the images of a warm start.
+
+Samples are compared by the digests of their content. Where degan holds out the test part, copies form one group. Where
+the data gives the parts, a test image that is trained on under another name is left out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import TypeVar
+
+from degan.data.dataset_summary import LeftOut
+from degan.data.history import Entry
+from degan.data.names import shown
+
+COPY = "copy of an image in another part"
+
+# An image that more patients have is a blank slice or a logo, and would join all patients into one group.
+_MOST_PATIENTS = 3
+
+T = TypeVar("T")
+
+
+def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collection[bytes] = ()) -> list[bytes]:
+    """The group of each sample, after groups that hold copies of one image have taken the first of their names.
+
+    Args:
+        patients: the groups that are patients.
+    """
+    holders: dict[str, set[bytes]] = defaultdict(set)
+    for group, content in zip(groups, contents, strict=True):
+        holders[content].add(group)
+
+    first: dict[bytes, bytes] = {}
+
+    def name_of(group: bytes) -> bytes:
+        while group in first:
+            group = first[group]
+        return group
+
+    for together in holders.values():
+        if len(together) > 1 and sum(group in patients for group in together) <= _MOST_PATIENTS:
+            kept, *rest = sorted(set(map(name_of, together)))
+            first |= dict.fromkeys(rest, kept)
+    return list(map(name_of, groups))
+
+
+def fixed_parts(
+    earlier: Sequence[Entry | None], contents: Sequence[str], inherited: Collection[str], is_resumed: bool
+) -> list[bool | None]:
+    """For a hold-out, whether each sample must be a test sample; None for a new one. See `after_warm_start`.
+
+    Where the initial weights have trained on all samples, the earlier test samples stay, and `warnings` says so.
+    """
+    parts = [None if entry is None else entry.is_test for entry in earlier]
+    fixed = [
+        False if content in inherited and not (is_resumed and part) else part
+        for part, content in zip(parts, contents, strict=True)
+    ]
+    return fixed if any(part is not False for part in fixed) else parts
+
+
+def after_warm_start(
+    given: Sequence[bool],
+    contents: Sequence[str],
+    inherited: Collection[str],
+    earlier: Sequence[Entry | None],
+    is_resumed: bool,
+) -> tuple[list[bool], list[str]]:
+    """Whether each sample is a test sample, where the data gives the parts; and a warning if that departs from them.
+
+    What the initial weights have trained on stays in the training part. If that leaves no test sample, the earlier test
+    samples stay too.
+
+    Args:
+        given: whether the data says that each is a test sample.
+        inherited: the contents on which the initial weights have trained.
+        earlier: the entry of each sample in the run's own history if it is resumed, and else in that of `init_from`.
+    """
+    if not inherited or not any(given):
+        return list(given), []
+    is_test = [is_one and content not in inherited for is_one, content in zip(given, contents, strict=True)]
+    moved = sum(given) - sum(is_test)
+    if moved and (is_resumed or not any(is_test)):
+        were_tested = (entry is not None and entry.is_test and entry.content not in inherited for entry in earlier)
+        is_test = [now or before for now, before in zip(is_test, were_tested, strict=True)]
+    if not moved or not any(is_test):
+        return list(given), []
+
+    stayed = sum(now and not said for now, said in zip(is_test, given, strict=True))
+    return is_test, [
+        f"init_from: {moved:,} of the {sum(given):,} images that the data marks for testing were trained on in the "
+        f"earlier run, and stay in the training part{f'; its {stayed:,} test images stay test images' * bool(stayed)}; "
+        "to test on the marked ones, start without init_from"
+    ]
+
+
+def copies(contents: Sequence[str], is_measured: Sequence[bool], used: Collection[str]) -> list[bool]:
+    """Whether each sample is left out, because it would measure a model and is among `used`; none, where all are."""
+    are_copies = [is_one and content in used for content, is_one in zip(contents, is_measured, strict=True)]
+    return are_copies if sum(are_copies) < sum(is_measured) else [False] * len(contents)
+
+
+def others(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
+    """The values of the samples that are not left out."""
+    return [value for value, is_copy in zip(values, are_copies, strict=True) if not is_copy]
+
+
+def leave_out(names: Sequence[str], left_out: LeftOut) -> list[str]:
+    """Count the samples that `copies` has found; returns the warning, if there are any."""
+    left_out.add(COPY, *names)
+    return [
+        f"{len(names):,} copies of images in another part are left out of the evaluation ({shown(name)})"
+        for name in names[:1]
+    ]
+
+
+def trained(contents: Sequence[str], is_test: Sequence[bool]) -> set[str]:
+    """The contents of the training samples."""
+    return {content for content, is_one in zip(contents, is_test, strict=True) if not is_one}
+
+
+def of_patients(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
+    """A warning if a patient has training and test samples; "" is no patient."""
+    known = trained(patients, is_test) - {""}
+    shared = sum(is_one and patient in known for patient, is_one in zip(patients, is_test, strict=True))
+    return [
+        f"{shared:,} of {sum(is_test):,} test images are of patients who have training images too, so the test "
+        "results are too good"
+    ] * bool(shared)
+
+
+def warnings(measured: Sequence[str], used: Collection[str], inherited: Collection[str], part: str) -> list[str]:
+    """Warnings about the samples of a part, given by their contents, that a model has seen after all."""
+    causes = {"are copies of training images": used, "were trained on in the earlier run (init_from)": inherited}
+    counts = {cause: sum(content in seen for content in measured) for cause, seen in causes.items()}
+    return [
+        f"{count:,} of {len(measured):,} {part} images {cause}, so the {part} results are too good"
+        for cause, count in counts.items()
+        if count
+    ]
