@@ -17,7 +17,7 @@ from degan.runtime.guarantee import releases_of
 from degan.storage.artifacts.checkpoints import SEATS, Checkpoints, check_same_data, check_same_experiment, read
 from degan.storage.runs import attendance
 from degan.storage.runs.outgoing import has_noise
-from degan.worker import capacity, home, site_report, trackers, verdict
+from degan.worker import capacity, home, site_check, site_report, trackers, verdict
 from degan.worker.console import Console
 from degan.worker.faults import FaultInjector, script
 from degan.worker.isolation import AwaitedError
@@ -68,6 +68,7 @@ class Incarnation:
         if settings.mode.is_own:
             rehearse(settings, setup.learner)
         at_start(settings, log, releases=releases_of(settings, setup.learner))
+        site_check.conclude(setup.found, log)
         log(
             f"worker {self.worker} of {settings.workers}: {len(setup.shard):,} samples, "
             f"{setup.learner.size:,} parameters, device {setup.learner.device}; nothing was started"

@@ -25,13 +25,13 @@ MUTANTS = (
     Mutant(
         "the hold-out ignores patients",
         PARTS,
-        'units = {"patient": of_patients}',
-        'units = {"patient": files}',
+        '[("patient", parts.of_patients)]',
+        '[("patient", files)]',
         HOLDOUT + "test_no_patient_is_in_both_parts",
     ),
     Mutant(
         "earlier test images may be trained on",
-        PARTS,
+        "degan/data/overlap.py",
         "None if entry is None else entry.is_test",
         "None",
         GROWTH + "test_earlier_images_keep_their_part",
@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "a run of the first release is read by today's rules",
         "degan/data/folder/source.py",
-        "is_first_release=before is not None and before.is_first_release",
-        "is_first_release=False",
+        "before, Rules.CURRENT if before is None else before.rules",
+        "before, Rules.CURRENT",
         GROWTH + "test_a_run_of_the_first_release_keeps_its_reading",
     ),
     Mutant(
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "a column that numbers the rows names the images",
-        "degan/data/folder/tables.py",
+        "degan/data/folder/released_rules.py",
         '_VAGUE_FILES = ("id", "name")',
         "_VAGUE_FILES = ()",
         HOLDOUT + "test_lists_of_other_programs_give_each_image_its_label",

@@ -131,6 +131,10 @@ class Checker:
                 raise _refusal(self._root, errors, len(files))
         return {file: known[file.key] for file in files}
 
+    def knows(self, file: File) -> bool:
+        """Whether a file has been read without an error."""
+        return not _new([file], set(), self._known)
+
 
 def sampled(stream: BinaryIO) -> tuple[str, bytes]:
     """A digest of samples of a stream, 16 hexadecimal digits, and the stream's first and last 32 KiB.

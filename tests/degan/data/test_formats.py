@@ -351,4 +351,4 @@ def test_the_labels_of_an_archive_are_not_guessed(tmp_path):
     np.savez(file, images=images, labels=labels + 1, patient_id=labels)
     with pytest.raises(DataError, match="data.label_map"):
         found_in(file, classes=("cat", "dog"))
-    assert "patient_id" in found_in(file, label_map={1: "cat", 2: "dog"}).warnings[0]
+    assert "are of patients" in found_in(file, label_map={1: "cat", 2: "dog"}).warnings[0]

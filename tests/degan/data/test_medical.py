@@ -218,26 +218,31 @@ def test_sites_map_ct_alike_whatever_their_files_ask_for(tmp_path, window):
         site = in_both_parts(tmp_path / name, write, name)
         expected = scaled(*(window or (-1024, 3071)))
         np.testing.assert_allclose(shown(site, split=Own(), window=window)[0], expected, atol=0.51, err_msg=name)
-    assert len(found_in(tmp_path / "lung.dcm", split=Own(), window=window).warnings) == (window is None)
+    assert len(of_values(tmp_path / "lung.dcm", split=Own(), window=window)) == (window is None)
+
+
+def of_values(root, **settings):
+    """The warnings, except that `in_both_parts` has written one file twice."""
+    return [text for text in found_in(root, **settings).warnings if "are copies" not in text]
 
 
 def test_one_dataset_keeps_its_one_window_and_has_one_range_for_several(root):
     in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, **SOFT))
     np.testing.assert_allclose(shown(root)[0], scaled(-160, 239), atol=0.51)
-    assert not found_in(root).warnings
+    assert not of_values(root)
 
     save_dicom(root / "train/2.dcm", UNITS, **SLICE, **LUNG)
     save_dicom(root / "train/3.dcm", UNITS, **SLICE | {"Modality": "MR"}, **SOFT)
     save_dicom(root / "train/4.dcm", UNITS, **SLICE, **SOFT, RescaleType="MGML")
     np.testing.assert_allclose(shown(root), [scaled(-1024, 3071)] * 2 + [scaled(-160, 239)] * 2, atol=0.51)
     assert "CT, -1024 to 3071 becomes -1 to 1 (3 images)" in found_in(root).values
-    assert "data.window" in found_in(root).warnings[0]
+    assert "data.window" in of_values(root)[0]
 
 
 def test_a_site_is_told_that_its_range_is_its_own(root):
     in_both_parts(root, lambda path: save_dicom(path, UNITS + 500))
-    assert "data.window" in found_in(root, split=Own()).warnings[0]
-    assert not found_in(root).warnings and not found_in(root, split=Own(), window=(0, 1)).warnings
+    assert "data.window" in of_values(root, split=Own())[0]
+    assert not of_values(root) and not of_values(root, split=Own(), window=(0, 1))
 
 
 # --- types of images ------------------------------------------------------------------------------

@@ -100,7 +100,7 @@ def test_mixed_kinds_are_counted_and_mixed_ranges_told(tmp_path):
     save(root / "train" / "a" / "x.png", (255 * RAMP).astype(np.uint8))
     found = found_in(root)
     assert found.values == "8 bits, 0 to 255 becomes -1 to 1 (1 images); floats, 0 to 255 becomes -1 to 1 (3 images)"
-    (text,) = found.warnings
+    _, text = found.warnings
     assert "floats of mixed ranges: all are scaled by 0 to 255, but 2 of 3 images hold values of a smaller" in text
 
 
@@ -108,14 +108,14 @@ def test_mixed_kinds_are_counted_and_mixed_ranges_told(tmp_path):
 def test_a_data_set_of_constant_pictures_is_told(tmp_path, kind):
     arrays = [np.full((4, 4), shade, kind) for shade in (0, 50, 200)]
     root = both_parts(tmp_path / "data", *arrays)
-    assert "images that were decoded are constant" in found_in(root).warnings[0]
+    assert "images that were decoded are constant" in found_in(root).warnings[-1]
     save(root / "test" / "a" / "0.tif", (200 * RAMP).astype(kind))
     assert not any("constant" in text for text in found_in(root).warnings)
 
 
 def test_eight_bits_that_hold_labels_are_told(tmp_path):
     root = both_parts(tmp_path / "data", (3 * RAMP).astype(np.uint8), suffix="png")
-    (text,) = found_in(root).warnings
+    _, text = found_in(root).warnings
     assert text == "the 8-bit images have values from 0 to 3 of 0 to 255: are they masks or labels?"
 
 

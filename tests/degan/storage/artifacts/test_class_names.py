@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import layout
 from degan.data.folder.tree import File, Folder
+from degan.data.guesses import Guesses
+from degan.data.history import Rules
+from degan.settings.schema.data import Data
 from degan.storage.artifacts.class_names import portable
 
 # The folders that Hugging Face `datasets` takes for splits.
@@ -83,4 +86,5 @@ def test_any_names_become_distinct_folders_that_are_read_as_classes(names):
 
     root = Path("root")
     inner = [Folder(root, name, name, [File(f"{name}/0.png", name.encode(), 0, 0, 0, 0, 0)]) for name in folders]
-    assert layout.find(Folder(root, "", "", folders=inner), LeftOut()).names == folders
+    tree = Folder(root, "", "", folders=inner)
+    assert layout.find(tree, LeftOut(), Data(name="folder"), Rules.CURRENT, Guesses()).names == folders
