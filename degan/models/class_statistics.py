@@ -8,7 +8,8 @@ averaged over the sites do not put it back, and the samples of a class get the c
 
 Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and their
 mean has those of none. So a generator that sees real images keeps a second statistic, the mean image of each class at
-low resolution (`track_means`), and `calibrated` shifts the samples of a class to it.
+low resolution (`track_means`), and `calibrated` shifts the samples of a class to it. It is a weighted sum of the sites'
+fixed means (`degan.training.class_means`), so nothing else follows from any number of its values.
 
 Both are linear in the batches, so every mode that averages running statistics combines them correctly. The
 calibration needs no data and is deterministic: a checkpoint draws all classes, and the same samples, at every site. Its
@@ -52,14 +53,17 @@ def track_means(generator: nn.Module, sample_shape: tuple[int, ...], classes: in
 
 
 @torch.no_grad()
-def record_means(generator: nn.Module, real: torch.Tensor, labels: torch.Tensor, is_recorded: torch.Tensor) -> None:
-    """Add a batch of real images to the mean images of their classes; `is_recorded` is bool (classes,)."""
+def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tensor, labels: torch.Tensor) -> None:
+    """Add a site's mean images, each with the share of its class in a batch. The batch's images must stay out.
+
+    Args:
+        means: (classes, channels, height, width), as the buffer.
+        is_known: whether a class has a mean, bool (classes,).
+    """
     sums, counts = generator.get_buffer(SUMS), generator.get_buffer(COUNTS)
-    shares = (F.one_hot(labels, len(sums)) * is_recorded).T * (len(sums) / len(real))
-    sums.lerp_(
-        (shares @ F.adaptive_avg_pool2d(real, (sums.shape[2], sums.shape[3])).flatten(1)).view_as(sums), MOMENTUM
-    )
-    counts.lerp_(shares.sum(dim=1), MOMENTUM)
+    shares = F.one_hot(labels, len(sums)).sum(dim=0) * is_known * (len(sums) / len(labels))
+    sums.lerp_(shares[:, None, None, None] * means, MOMENTUM)
+    counts.lerp_(shares, MOMENTUM)
 
 
 def _labels(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> torch.Tensor:

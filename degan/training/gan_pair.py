@@ -21,13 +21,14 @@ from degan.data.shard import Shard
 from degan.errors import SettingsError
 from degan.models import projected
 from degan.models.class_mixture import ClassMixture, drawn_classes, for_drawing
-from degan.models.class_statistics import record_means
+from degan.models.class_statistics import SUMS, record_means
 from degan.models.colour import with_strong_chroma
 from degan.models.conditional import called, in_passes, in_turns_of
 from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.training import keep_local, losses
 from degan.training.augment import augment
+from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
 from degan.training.flat import Flat
 from degan.training.learner import Counters, Learner, Metrics, NetworkSection, Section, State, Step
@@ -37,8 +38,6 @@ from degan.utils.seeds import spawn_seed
 
 # In a checkpoint: the batches that this worker has trained on, for `regularisation.warm_start`.
 BATCHES = "batches"
-# The mean image of a class is sent to the peers. That of fewer images would show them.
-LEAST_IN_A_MEAN = 10
 
 
 class GanPair(Learner):
@@ -92,6 +91,7 @@ class GanPair(Learner):
         # The weighted distance of these fakes from the reals that they reconstruct.
         self._reconstruction: torch.Tensor | None = None
         self._encoder: Encoder | None = None
+        self._means: ClassMeans | None = None
         self._batches = 0
         self._mixture: ClassMixture | None = None
         # The network that draws, and the tensors of the EMA from which it was made.
@@ -101,23 +101,28 @@ class GanPair(Learner):
         if self.settings.regularisation.reconstruction:
             classes = self.classes if self.settings.conditional else 1
             self._encoder = Encoder(shard, self.sample_shape, self.latent, classes, self.device)
+        if hasattr(self.generator.module, SUMS):
+            self._means = ClassMeans.of(shard, self.generator.module.get_buffer(SUMS))
 
     def local_state(self) -> tuple[State, Counters]:
         moments, counters = super().local_state()
+        moments |= {} if self._means is None else self._means.saved()
         return moments, counters | ({BATCHES: self._batches} if self.settings.regularisation.warm_start else {})
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         super().load_local_state(moments, counters)
         self._batches = int(counters.get(BATCHES, 0))
+        if self._means is not None:
+            self._means = self._means.after(moments)
 
     def put_aside(self) -> Callable[[], None]:
         bring_back_networks, encoder, mixture = super().put_aside(), self._encoder, self._mixture
-        batches = self._batches
+        batches, means = self._batches, self._means
 
         def bring_back() -> None:
             bring_back_networks()
             self._encoder, self._mixture, self._drawing = encoder, mixture, None
-            self._batches = batches
+            self._batches, self._means = batches, means
 
         return bring_back
 
@@ -176,8 +181,8 @@ class GanPair(Learner):
             return called(self.generator, latents, self._labels)
         assert self._encoder is not None, "`adapt_to` comes before the first step"
         fake = called(self.generator, self._encoder(real, self._labels, latents), self._labels)
-        if self.settings.tracks_means and self._labels is not None:
-            record_means(self.generator.module, real, self._labels, self._encoder.counts >= LEAST_IN_A_MEAN)
+        if self._means is not None and self._labels is not None:
+            record_means(self.generator.module, *self._means, self._labels)
         self._reconstruction = weight * with_strong_chroma(fake - real).abs().mean()
         return fake
 

@@ -106,26 +106,15 @@ def test_each_class_is_drawn_with_the_mean_image_of_its_sites():
     class_statistics.track_means(generator, (3, 8, 8), 3)
 
     sites = []
-    # Class 1 is red at one site, and green in three times as many images at the other. Class 2 is not recorded.
-    for labels, channels in (([0, 0, 2, 1], [2, 2, 2, 0]), ([0, 1, 1, 1], [2, 1, 1, 1])):
+    # Class 1 is red at one site, and green in three times as many images at the other. Class 2 has no mean.
+    for labels, channels in (([0, 0, 2, 1], [2, 0, 2]), ([0, 1, 1, 1], [2, 1, 2])):
         sites.append(copy.deepcopy(generator))
-        real = 0.6 * torch.eye(3)[channels][:, :, None, None].expand(4, 3, 8, 8)
+        means = 0.6 * torch.eye(3)[channels][:, :, None, None].expand(3, 3, 8, 8)
         sites[-1](torch.randn(4, 2), torch.tensor(labels))
-        class_statistics.record_means(sites[-1], real, torch.tensor(labels), torch.tensor([True, True, False]))
+        class_statistics.record_means(sites[-1], means, torch.tensor([True, True, False]), torch.tensor(labels))
 
     drawn = class_statistics.calibrated(averaged(sites), 2)(torch.randn(3, 2)).mean(dim=(2, 3))
     assert torch.allclose(drawn, torch.tensor([[0, 0, 0.6], [0.15, 0.45, 0], [0, 0, 0]]), atol=1e-5)
-
-
-def test_the_mean_image_of_a_class_with_few_images_stays_at_its_site():
-    source = ImageSource(np.full((19, 1, 32, 32), 200, np.uint8), np.repeat([0, 1], [9, 10]), ["nine", "ten"])
-    pair, shard = (
-        GanPair(experiment({"name": "gossip"}, **RECIPE), (1, 32, 32), 0, CPU, 2),
-        Shard(source, np.arange(19), 1, 0, 19),
-    )
-    pair.adapt_to(shard)
-    pair.gradients((0, pair.size), shard.next_batch())
-    assert pair.modules["generator"].class_image_sums.flatten(1).any(dim=1).tolist() == [False, True]
 
 
 def test_a_mixture_draws_a_class_from_its_holders_in_their_proportions():

@@ -1,0 +1,105 @@
+"""The mean image of each class at a site, made so that it can leave the site.
+
+    images -> low resolution, each once -> the mean of each patient -> the mean of the patients -> plus noise
+
+| a single image would follow from | so |
+| --- | --- |
+| the mean of one patient's slices, or of copies | a class needs `LEAST_PATIENTS`, who all weigh the same |
+| the difference of two messages or checkpoints | a mean is of the shard, not of a batch, and never changes in a run |
+| a resume with more data | the checkpoint has the means, and only a class without one gets one |
+| two runs or sites whose data differs by an image | the noise, which in their difference is larger than that image |
+
+The noise is seeded by the images themselves. So only their holder can compute it, a run is reproducible, and repeating
+a run gives nothing to average. It is not calibrated for differential privacy.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from degan.data.base import at_once, sha256_of
+from degan.data.shard import Shard
+
+LEAST_PATIENTS = 10
+# The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
+NOISE = 1.0
+# The most images of a class that are read, and how many of them at once.
+ESTIMATED_ON, READ_AT_ONCE = 512, 64
+# In a checkpoint.
+IMAGES, IS_KNOWN = "class_means.images", "class_means.is_known"
+
+
+class ClassMeans(NamedTuple):
+    """The means of one site.
+
+    Attributes:
+        images: float32 (classes, channels, height, width); zeros for a class without a mean.
+        is_known: whether a class has one, bool (classes,).
+    """
+
+    images: torch.Tensor
+    is_known: torch.Tensor
+
+    @classmethod
+    def of(cls, shard: Shard, like: torch.Tensor) -> ClassMeans:
+        """The means of a shard, with the shape and on the device of `like`."""
+        images, is_known = torch.zeros(like.shape), torch.zeros(len(like), dtype=torch.bool)
+        labels, groups = shard.labels, shard.groups
+        for label in np.unique(labels).tolist():
+            numbers = _chosen(np.flatnonzero(labels == label), groups)
+            mean = _noised_mean(_read(shard, numbers, (like.shape[2], like.shape[3])), groups[numbers])
+            if mean is not None:
+                images[label], is_known[label] = mean, True
+        return cls(images.to(like.device), is_known.to(like.device))
+
+    def saved(self) -> dict[str, torch.Tensor]:
+        """The tensors for a checkpoint, on the CPU."""
+        return {IMAGES: self.images.cpu().clone(), IS_KNOWN: self.is_known.cpu().clone()}
+
+    def after(self, saved: dict[str, torch.Tensor]) -> ClassMeans:
+        """These means, but for those that a checkpoint has, which may have been sent."""
+        if IMAGES not in saved:
+            return self
+        images, is_known = (saved[name].to(self.images.device) for name in (IMAGES, IS_KNOWN))
+        return ClassMeans(torch.where(is_known[:, None, None, None], images, self.images), is_known | self.is_known)
+
+
+def _chosen(numbers: np.ndarray, groups: np.ndarray) -> np.ndarray:
+    """At most `ESTIMATED_ON` of these images, of as many patients as possible."""
+    numbers = numbers[np.argsort(groups[numbers], kind="stable")]
+    patients = np.split(numbers, np.flatnonzero(np.diff(groups[numbers])) + 1)
+    patients = patients[:: -(-len(patients) // ESTIMATED_ON)]
+    each = ESTIMATED_ON // len(patients)
+    # From the middle of equal stretches: the first slice of a volume is not typical of it.
+    strides = [-(-len(own) // each) for own in patients]
+    return np.concatenate([own[stride // 2 :: stride] for own, stride in zip(patients, strides, strict=True)])
+
+
+def _read(shard: Shard, numbers: np.ndarray, size: tuple[int, int]) -> torch.Tensor:
+    """These images of the shard at a lower resolution, (images, channels, *size)."""
+    count = at_once(READ_AT_ONCE, shard.source.sample_shape)
+    pieces = np.split(numbers, range(count, len(numbers), count))
+    return torch.cat([F.adaptive_avg_pool2d(shard.take(piece).samples.cpu(), size) for piece in pieces])
+
+
+def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | None:
+    """The mean over the patients of these images, with noise; None where the patients are too few."""
+    # Rounded, so that another processor has the same digests; the offset avoids the ties of a mean of grey levels.
+    levels = (images * 127.5 + 127.53).round().to(torch.int16).numpy()
+    distinct = {sha256_of([level]): number for number, level in enumerate(levels)}
+    patients: dict[int, list[str]] = defaultdict(list)
+    for digest in sorted(distinct):
+        patients[int(groups[distinct[digest]])].append(digest)
+    if len(patients) < LEAST_PATIENTS:
+        return None
+
+    # Sorted by content, so that the mean depends on neither the order of the files nor the patients' numbers.
+    held = sorted(patients.values())
+    total = torch.stack([images[[distinct[digest] for digest in own]].mean(dim=0) for own in held]).sum(dim=0)
+    random = np.random.default_rng(int(sha256_of([repr(held).encode()]), 16))
+    return (total + NOISE * torch.from_numpy(random.standard_normal(total.shape, np.float32))) / len(patients)

@@ -1,0 +1,106 @@
+"""No single image follows from the mean images that leave a site."""
+
+import numpy as np
+import pytest
+import torch
+
+from degan.data.base import ImageSource
+from degan.data.shard import Shard
+from degan.storage.artifacts import learner_state
+from degan.training import class_means
+from degan.training.class_means import ClassMeans
+from degan.training.gan_pair import GanPair
+from tests.degan.modes.test_unequal_classes import CPU, RECIPE, experiment
+
+LIKE = torch.zeros(2, 1, 16, 16)
+# Each pixel of 16 x 16 twice in both directions.
+PIXELS = np.random.default_rng(0).integers(0, 256, (1200, 1, 16, 16), np.uint8).repeat(2, 2).repeat(2, 3)
+SMALL = torch.from_numpy(PIXELS[:, :, ::2, ::2] / 127.5 - 1).float()
+
+
+def shard_of(numbers, labels=None, patients=None):
+    numbers = np.asarray(numbers)
+    labels = np.zeros(len(numbers)) if labels is None else labels
+    source = ImageSource(PIXELS[numbers], labels, ["a", "b"], None if patients is None else np.asarray(patients))
+    return Shard(source, np.arange(len(numbers)), 1, 0, 4)
+
+
+def pair_on(shard):
+    pair = GanPair(experiment({"name": "gossip"}, **RECIPE), (1, 32, 32), 0, CPU, 2)
+    pair.adapt_to(shard)
+    return pair
+
+
+def sent(pair, shard, steps):
+    """The sums of both classes after each step, (steps, classes, pixels)."""
+    found = []
+    for _ in range(steps):
+        pair.gradients((0, pair.size), shard.next_batch())
+        found.append(pair.modules["generator"].class_image_sums.flatten(1).clone())
+    return torch.stack(found)
+
+
+def rank(vectors):
+    return int(torch.linalg.matrix_rank(vectors, rtol=1e-4))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "patients", "is_known"),
+    [
+        (range(9), None, False),
+        (range(10), None, True),
+        (range(900), np.arange(900) % 9, False),
+        (range(1200), [0] * 1191 + list(range(1, 10)), True),
+        ([*range(9), *[0] * 30], None, False),
+    ],
+    ids=["nine", "ten", "slices of nine", "ten, one with most slices", "copies"],
+)
+def test_a_mean_needs_ten_patients(numbers, patients, is_known):
+    means = ClassMeans.of(shard_of(numbers, patients=patients), LIKE)
+    assert means.is_known.tolist() == [is_known, False]
+    assert means.images.flatten(1).any(dim=1).tolist() == [is_known, False]
+
+
+def test_every_patient_weighs_the_same(monkeypatch):
+    monkeypatch.setattr(class_means, "NOISE", 0.0)
+    means = ClassMeans.of(shard_of(range(39), patients=[0] * 30 + list(range(1, 10))), LIKE)
+    assert torch.allclose(means.images[0], (SMALL[:30].mean(dim=0) + SMALL[30:39].sum(dim=0)) / 10, atol=1e-6)
+
+
+@pytest.mark.parametrize("count", [10, 300])
+def test_two_runs_that_differ_by_an_image_give_more_noise_than_image(count):
+    before, after = (ClassMeans.of(shard_of(range(n)), LIKE).images[0] for n in (count, count + 1))
+    guess = (count + 1) * after - count * before
+    assert float((guess - SMALL[count]).std()) == pytest.approx(2**0.5, rel=0.15)
+    assert float((before - SMALL[:count].mean(dim=0)).std()) == pytest.approx(1 / count, rel=0.15)
+
+
+def test_the_same_images_have_the_same_noise_unless_their_patients_differ():
+    plain = ClassMeans.of(shard_of(range(12)), LIKE).images[0]
+    assert torch.equal(ClassMeans.of(shard_of(range(11, -1, -1)), LIKE).images[0], plain)
+    merged = ClassMeans.of(shard_of(range(12), patients=[0, *range(11)]), LIKE).images[0]
+    assert float((12 * plain - 11 * merged - SMALL[:2].mean(dim=0)).std()) > 1
+
+
+def test_all_messages_of_a_class_are_multiples_of_one_mean_also_after_a_resume_with_more_data():
+    shard = shard_of(range(21), np.repeat([0, 1], [12, 9]))
+    pair = pair_on(shard)
+    first = sent(pair, shard, 4)
+    assert rank(first[:, 0]) == 1 and not first[:, 1].any()
+
+    more = shard_of(range(23), np.repeat([0, 1, 0, 1], [12, 9, 1, 1]))
+    resumed = pair_on(more)
+    saved = learner_state.model_tensors(pair), learner_state.optimiser_tensors(pair), learner_state.counters(pair)
+    learner_state.load(resumed, *saved)
+    later = sent(resumed, more, 4)
+    assert rank(torch.cat([first, later])[:, 0]) == 1
+    assert rank(later[:, 1]) == 1, "the class has ten patients now"
+
+
+def test_a_stored_checkpoint_without_the_means_resumes():
+    shard = shard_of(range(12))
+    pair, resumed = pair_on(shard), pair_on(shard)
+    sent(pair, shard, 1)
+    stored = {name: one for name, one in learner_state.optimiser_tensors(pair).items() if "class_means" not in name}
+    learner_state.load(resumed, learner_state.model_tensors(pair), stored, learner_state.counters(pair))
+    assert torch.equal(sent(resumed, shard.rewound(), 2), sent(pair, shard.rewound(), 2))
