@@ -74,9 +74,13 @@ def study_page(run: Run) -> str:
     )
 
 
-def run_page(run: Run) -> str:
-    """The whole page as HTML text."""
-    parts = {name: html for name, html in parts_of(run).items() if html}
+def run_page(run: Run, shows_reals: bool = False) -> str:
+    """The whole page as HTML text; with the user's real images only on request, because the file is sent on."""
+    if shows_reals or not samples.has_private_reals(run):
+        parts = parts_of(run)
+    else:
+        parts = parts_of(samples.without_reals(run)) | {"nearest": html_of(samples.left_out(run))}
+    parts = {name: html for name, html in parts.items() if html}
     now = state.of_run(run)
     # The file stays as it is while the run goes on.
     moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(now.changed_s)) if now.name == "running" else ""
@@ -107,11 +111,11 @@ def subtitle(run: Run) -> str:
     return dotted(run.mode, name, experiment.data.name, loss, size, f"seed {experiment.seed}")
 
 
-def write_report(run: Path) -> Path:
+def write_report(run: Path, shows_reals: bool = False) -> Path:
     """Write `run`/report.html from the files of the folder, and return its path.
 
     The run may still be in progress or have died; missing parts are left out. The folder of a study's leader also
-    gets the files of its table.
+    gets the files of its table. `shows_reals` is as of `run_page`.
 
     Raises:
         UsageError: `run` is not a run folder, or cannot be written to.
@@ -119,7 +123,7 @@ def write_report(run: Path) -> Path:
     path = Path(run) / "report.html"
     found = read_run(Path(run))
     if found.study is None or found.experiment is None:
-        write_page(path, run_page(found))
+        write_page(path, run_page(found, shows_reals))
     else:
         study_table.of(found.study, found, found.experiment).write(found.folder)
         write_page(path, study_page(found))

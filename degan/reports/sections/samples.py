@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from degan.reports.blocks import Block, Film, Grid, Heading, Shown
 from degan.reports.text import count, dotted, many, short, word
+from degan.settings.schema.data import OF_SITES
 from degan.storage.runs import facts, metrics
-from degan.storage.runs.folder import Run
+from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import Picture
 
 # A grid has rows for so many classes.
@@ -31,9 +32,28 @@ def film(run: Run) -> list[Block]:
         value = None if picture.step is None else values.get(picture.step)
         remark = dotted(picture.remark, "" if value is None else f"{word(name)} {short(value)}")
         frames.append(Shown(picture, f"frame-{len(frames)}", _step(picture), remark))
-    left_out = f"{many(run.pictures_left_out, 'image')} in between not shown; they are in the run folder."
-    block = Film(frames, reals, f"{left_out if run.pictures_left_out else ''} {_row_names(run)}".strip())
+    between = f"{many(run.pictures_left_out, 'image')} in between not shown; they are in the run folder."
+    block = Film(frames, reals, f"{between if run.pictures_left_out else ''} {_row_names(run)}".strip())
     return [replace(block, empty="No samples were drawn; see run.snapshot_every.") if _draws_none(run) else block]
+
+
+def has_private_reals(run: Run) -> bool:
+    """Whether the real images of a run may be the user's own, and not those of a public dataset."""
+    return run.experiment is None or run.experiment.data.name in OF_SITES
+
+
+def without_reals(run: Run) -> Run:
+    """The run without every image that shows real samples."""
+    return replace(run, pictures=[picture for picture in run.pictures if not picture.is_reals], nearest={})
+
+
+def left_out(run: Run) -> list[Block]:
+    """Where the images are that `without_reals` leaves out."""
+    files = [REALS] * any(picture.is_reals for picture in run.pictures) + [f"wN/{NEAREST}"] * bool(run.nearest)
+    if not files:
+        return []
+    where = f"They are in the run folder ({', '.join(files)}); degan report --real-images adds them."
+    return [Heading("Real images"), f"This page has no real images, so that it can be sent on. {where}"]
 
 
 def _has_only_reals(run: Run) -> bool:
