@@ -17,7 +17,7 @@ from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional
-from degan.storage.runs import outgoing
+from degan.storage.runs import outgoing, outgoing_fields
 from degan.training.learner import Learner
 from peers.bus.door import Bus
 from peers.bus.redis.bus import RedisBus
@@ -216,7 +216,7 @@ def _urls(settings: Experiment) -> list[str]:
 def agreement(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> dict[str, Any]:
     """The values on which all workers must agree: settings, data, networks, protocol; plain values by path."""
     return degan.settings.between_workers(settings) | {
-        **outgoing.allowed_facts(settings, facts),
+        **outgoing_fields.allowed_facts(settings, facts),
         "protocol": VERSION,
         **learner.facts,
     }

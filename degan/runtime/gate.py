@@ -2,9 +2,10 @@
 
     message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
 
-A kind that the table does not list for the run is refused. With `run.record` a message is in the record before it is
-sent, and one that cannot be recorded is not sent. The gate passes on only those attributes of the bus that read or
-delete, so a new way to write has to be added here.
+A kind that the table does not list for the run is refused, and of a structured message only the fields of
+`degan.storage.runs.outgoing_fields` leave. With `run.record` a message is in the record before it is sent, and one that
+cannot be recorded is not sent. The gate passes on only those attributes of the bus that read or delete, so a new way to
+write has to be added here.
 
 With `mode.noise` the vectors are clipped and noised before they are encoded
 (`degan.runtime.on_graph.outgoing_pipeline`), because the worker trains on with the noised ones. Of everything else that
@@ -16,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -23,12 +25,13 @@ from typing import Any
 import msgpack
 import msgspec
 
+from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
-from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.storage.runs import outgoing
+from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
+from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.audit_log import Record
 from degan.storage.runs.folder import SENT
 from peers.bus.door import Bus
@@ -66,7 +69,7 @@ OF_PROTOCOL = ("term", "exponent")
 
 Entries = Iterable[tuple[bytes, Buffer]]
 # A message has one kind, and may carry small parts of other kinds, which are recorded as well.
-Parts = dict[str, Any]
+Parts = Iterable[tuple[str, Any]]
 
 
 class RecordError(SetupError):
@@ -91,6 +94,7 @@ class Gate:
     def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None):
         self._bus, self._mode = bus, settings.mode
         self._allowed = {name: kind.words(settings) for kind in outgoing.sent_in(settings) for name in kind.names}
+        self._agreed_settings = frozenset(between_workers(settings))
         self._hides_host = bool(settings.seats)
         self._record = Record(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._news = b""
@@ -117,10 +121,14 @@ class Gate:
                 "this worker stops; make room or repair the folder, and resume it"
             ) from None
 
-    def _pass_parts(self, parts: Parts, receiver: str) -> None:
-        for kind, values in parts.items():
-            if values:
-                self._pass(kind, receiver, msgpack.packb(values))
+    def _pass_parts(self, parts: Parts, receiver: str, within: str) -> None:
+        """Check and record the parts of a message of the kind `within` that are of other kinds."""
+        by_kind: dict[str, list[Any]] = defaultdict(list)
+        for kind, value in parts:
+            if kind != within and value not in (None, [], {}):
+                by_kind[kind].append(value)
+        for kind, values in by_kind.items():
+            self._pass(kind, receiver, msgpack.packb(values[0] if len(values) == 1 else values))
 
     # --- streams and boards -------------------------------------------------------------------
 
@@ -139,7 +147,7 @@ class Gate:
         for packed, payload in entries:
             header = decode_header(packed)
             kind = header.k if board is None else self._kind_on(board, header.k)
-            self._pass_parts(self._parts_of(kind, header, payload), receiver)
+            self._pass_parts(self._parts_of(kind, header, payload), receiver, kind)
             self._pass(kind, receiver, payload, len(packed))
             yield packed, payload
 
@@ -151,7 +159,7 @@ class Gate:
         if INCARNATION.fullmatch(board):
             return "joiner"
         if isinstance(mode, AtTheEnd) and board == "bundle":
-            return "summary" if name == FACTS else "bundle"
+            return "summary" if name == FACTS and isinstance(mode, OneShot) else "bundle"
         if isinstance(mode, InRounds):
             return name
         if not isinstance(mode, Gossip | Cellular):
@@ -164,10 +172,10 @@ class Gate:
 
     def _parts_of(self, kind: str, header: Header, payload: Buffer) -> Parts:
         if kind == "result":
-            return {"losses": {name: value for name, value in header.x.items() if name not in OF_PROTOCOL}}
-        if kind == "summary" and "histogram" in self._allowed:
-            return {"histogram": msgpack.unpackb(payload)["counts"]}
-        return {}
+            return [("losses", {name: value for name, value in header.x.items() if name not in OF_PROTOCOL})]
+        if kind in ("summary", "bundle") and header.k == FACTS:
+            return outgoing_fields.parts_of_bundle(msgpack.unpackb(payload))
+        return []
 
     # --- the state hash -----------------------------------------------------------------------
 
@@ -175,8 +183,7 @@ class Gate:
         for name, value in fields.items():
             if name == "hello":
                 hello = msgpack.unpackb(value, strict_map_key=False)
-                content = {key: fact for key, fact in hello["agreed"].items() if outgoing.is_about_content(key)}
-                self._pass_parts({"digest": content, **hello["peer_info"]}, EVERYBODY)
+                self._pass_parts(outgoing_fields.parts_of_hello(hello, self._agreed_settings), EVERYBODY, "hello")
             self._pass(name.partition(":")[0], EVERYBODY, value)
         self._bus.put_state(fields)
 
@@ -186,9 +193,10 @@ class Gate:
         return self._bus.claim(self._passed_lease(lease), ttl_s, may_replace)
 
     def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
-        if news := self._news:
-            kind, news = ("metrics", news) if "metrics" in self._allowed else ("progress", outgoing.progress_of(news))
-            self._pass(kind, EVERYBODY, news)
+        if self._news:
+            news = outgoing_fields.news_of(self._news, self._allowed)
+            self._pass_parts(outgoing_fields.parts_of_news(news), EVERYBODY, "metrics")
+            self._pass("metrics" if "metrics" in self._allowed else "progress", EVERYBODY, news)
             self._bus.tell(news)
         return self._bus.renew(self._passed_lease(lease), ttl_s, may_restore)
 
@@ -199,6 +207,8 @@ class Gate:
     def _passed_lease(self, lease: Lease) -> Lease:
         if self._hides_host:
             lease = msgspec.structs.replace(lease, host=pseudonym(lease.host))
+        unlisted = [name for name in lease.__struct_fields__ if name not in outgoing_fields.OF_LEASE]
+        self._pass_parts([(f"{name} in a lease", getattr(lease, name)) for name in unlisted], EVERYBODY, "lease")
         self._pass("lease", EVERYBODY, msgspec.msgpack.encode(lease))
         return lease
 
@@ -213,7 +223,10 @@ class Gate:
         self._bus.mark_finished(note, seconds)
 
     def leave_report(self, report: bytes, seconds: float) -> None:
-        self._pass_parts({"verdict": json.loads(report).get("verdict")}, EVERYBODY)
+        fields = json.loads(report)
+        fields["metrics"] = outgoing_fields.metrics_of(fields.get("metrics", {}), self._allowed)
+        self._pass_parts(outgoing_fields.parts_of_report(fields), EVERYBODY, "report")
+        report = msgspec.json.encode(fields)
         self._pass("report", EVERYBODY, report)
         self._bus.leave_report(report, seconds)
 

@@ -15,6 +15,7 @@ from degan.runtime.connect import places
 from degan.runtime.context import Context
 from degan.runtime.final_model import Watch
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.utils.command_names import INVITED
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
@@ -75,6 +76,11 @@ class Meeting(Generic[Pattern]):
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
+        if has_unchecked_range(agreed):
+            self._log(
+                "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
+                "compare with its peers'; declare data.window, so that all scale alike"
+            )
         self.rendezvous = Rendezvous(
             bus,
             agreed,

@@ -4,7 +4,7 @@
     publish   our folder -> our node, where the bundle stays readable for a day after our end
     gather    the others' nodes -> our folder, until all are there, or at the deadline enough (`quorum`)
 
-In a study a bundle stays as long as a final model, and a mark (`degan.runtime.final_model`) leads to it: a site that
+In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.runtime.final_model`) leads to it: a site that
 comes after the others have finished finds their bundles, and so does the leader.
 
 Weights travel by the codec of the settings, running statistics and facts as they are. A bundle that is damaged, of
@@ -35,6 +35,7 @@ from degan.runtime.connect import agreement, fingerprint
 from degan.runtime.context import Context
 from degan.runtime.rehearsal import Sizes
 from degan.settings.schema.modes.one_shot import AtTheEnd
+from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED
@@ -52,8 +53,6 @@ from peers.wire.layout import WholeVectors
 
 BOARD = "bundle"
 RECORD = "exchange.json"
-# For how many seconds after a worker's end the others can read its bundle.
-KEPT_S = 86_400
 LOOK_S = 0.5
 # So many samples tell the mean and the deviation of the pictures.
 MEASURED = 1000
@@ -178,8 +177,11 @@ class Bundles:
         own, context, settings = self.own(), self._context, self._context.settings
         is_site = settings.security.study is not None
         form = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
-        post_state(bus, self._on_board, BOARD, 0, own.vectors, own.facts | form)
-        bus.keep(BOARD, max(KEPT_S, settings.bus.keep_result_h * 3600) if is_site else KEPT_S)
+        facts = own.facts
+        if not outgoing.is_sent(settings, "summary"):
+            facts = outgoing_fields.without_summary(facts, outgoing.is_sent(settings, "samples"))
+        post_state(bus, self._on_board, BOARD, 0, own.vectors, facts | form)
+        bus.keep(BOARD, outgoing.kept_s(settings))
         if is_site:
             final_model.mark(bus, settings)
 
@@ -340,11 +342,17 @@ def digest_of(context: Context) -> str:
 
     The values of frozen parts are left out, because the files of earlier versions do not know them.
     """
+    return fingerprint(_agreed(context)).hex()
+
+
+def _agreed(context: Context) -> dict[str, Any]:
     facts = {name: fact for name, fact in context.facts.items() if not name.startswith(UNTRAINED)}
-    return fingerprint(agreement(context.settings, context.learner, facts)).hex()
+    return agreement(context.settings, context.learner, facts)
 
 
 def record_of(context: Context) -> dict[str, Any]:
     """The record of an earlier incarnation of this worker in the same run; empty for none."""
     record = {} if context.home is None else read_object(context.home / FOLDER / RECORD)
-    return record if record.get("digest") == digest_of(context) else {}
+    # The digests of stored runs are of the value ranges themselves.
+    ranges = {name: fact for name, fact in context.facts.items() if name.startswith(outgoing_fields.RANGE)}
+    return record if record.get("digest") in (digest_of(context), fingerprint(_agreed(context) | ranges).hex()) else {}

@@ -62,6 +62,7 @@ from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.optional import optional
+from degan.storage.runs import outgoing
 from degan.training import names
 from degan.training.learner import Learner
 from degan.utils.seeds import spawn_seed
@@ -89,7 +90,9 @@ class RoundsRunner(PeerRunner[Rounds]):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode, found = in_rounds(settings.mode), found or rehearse(settings, learner)
-        peer_info = context.peer_info if mode.share_histograms else {"samples": context.peer_info["samples"]}
+        peer_info = (
+            context.peer_info if outgoing.is_sent(settings, "histogram") else {"samples": context.peer_info["samples"]}
+        )
         link = self._link = self._new_link(found, peer_info)
         self._rounds, self._me = link.rounds, bus.worker
 

@@ -10,18 +10,19 @@
 | docs/protection.md | its table; a test compares them |
 
 To send something new, add its entry here. The entry has to say what happens to it in a run with `mode.noise`.
+`degan.storage.runs.outgoing_fields` lists the fields within the structured messages.
 """
 
 from __future__ import annotations
 
 import enum
-import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import PurePath
 from typing import Any
 
+from degan.settings.schema.data import OF_SITES
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, Dcgan, Degan, Lsgan, OwnTask, Projected, ResnetGan
 from degan.settings.schema.modes import InRounds
@@ -36,11 +37,8 @@ from degan.storage.runs.images import FAKES
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)
-# The fields of a line of statistics that do not depend on the data.
-PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
-# The agreed facts about the data begin with the first of these. Those that begin with one of the others are its format:
-# they are the same at all workers of a run, so they tell a worker nothing about another one.
-OF_DATA, OF_FORMAT = "data (", ("data (classes)", "data (channels)", "data (range of ")
+# For how many seconds after a worker's end the others can read its bundle, outside of a study.
+BUNDLE_S = 86_400
 # Files that may show real samples, unless their name is that of generated ones.
 IMAGE_FILES = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".bmp", ".tif", ".tiff", ".svg", ".pdf", ".html")
 GENERATED = (FAKES, "wandb/*/files/media/images/*")
@@ -74,6 +72,7 @@ class Kind:
         when: in which runs it is sent, for the user.
         is_sent: the same as a function of the settings, without regard to noise.
         details: its content in one run, as one phrase or several; None or empty where `what` says all.
+        kept: a few words for it, where the relay of a study keeps it for `kept_s` and not for an hour.
     """
 
     names: tuple[str, ...]
@@ -83,6 +82,7 @@ class Kind:
     with_noise: WithNoise = WithNoise.WITHHELD
     reader: Reader = Reader.WORKERS
     details: Callable[[Experiment], list[str]] | None = None
+    kept: str = ""
 
     def phrases(self, settings: Experiment) -> list[str]:
         return (self.details(settings) if self.details else []) or [self.what]
@@ -130,8 +130,27 @@ def _may_swap(settings: Experiment) -> bool:
     return isinstance(mode, InRounds) and _is_custom(settings)
 
 
-def _shares_histogram(settings: Experiment) -> bool:
-    return isinstance(settings.mode, InRounds | AtTheEnd) and settings.mode.share_histograms
+def _sends_samples(settings: Experiment) -> bool:
+    mode = settings.mode
+    return isinstance(mode, InRounds) or isinstance(mode, AtTheEnd) and mode.share_histograms
+
+
+def _sends_histogram(settings: Experiment) -> bool:
+    """Only where the runtime reads class counts; an algorithm's own code never gets them."""
+    mode = settings.mode
+    if isinstance(mode, Federated):
+        return mode.share_histograms and (mode.sampling == "balanced" or mode.weighting == "kl")
+    return isinstance(mode, OneShot) and mode.share_histograms
+
+
+def _infers_range(settings: Experiment) -> bool:
+    data = settings.data
+    return _has_peers(settings) and data.name in OF_SITES and not settings.deals_samples and not data.is_declared
+
+
+def kept_s(settings: Experiment) -> float:
+    """For how many seconds after its end a worker's bundle can be read; a node keeps everything for an hour."""
+    return settings.bus.keep_result_h * 3600 if _is_site(settings) else BUNDLE_S
 
 
 def _covers(pattern: str, network: str) -> bool:
@@ -161,7 +180,9 @@ def _buffers(settings: Experiment) -> list[str]:
             isinstance(network, WITH_BATCH_NORM) or getattr(network, "norm", "") == "batch"
         ),
         "the share of each class in its batches": settings.tracks_classes,
-        "the mean image, at 16 x 16 pixels, of each class of which it has ten images or more": settings.tracks_means,
+        "one mean image, blurred by noise and at 16 x 16 pixels, of each class of ten patients or more": (
+            settings.tracks_means
+        ),
         "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
         "all buffers (own networks may have BatchNorm layers)": isinstance(network, AnyOwn),
     }
@@ -227,6 +248,11 @@ def _final(settings: Experiment) -> list[str]:
     return [f"the final model ({_networks(settings)}), for workers that are away at the end"]
 
 
+def _announced(settings: Experiment) -> list[str]:
+    is_balanced = isinstance(settings.mode, Federated) and settings.mode.sampling == "balanced"
+    return [] if is_balanced else ["as a leader, announcements of rounds: who takes part, and whose answer counted"]
+
+
 def _for_joiner(settings: Experiment) -> list[str]:
     state = "" if has_noise(settings) else " and their optimiser state"
     return [f"to a worker that joins, its networks ({_networks(settings)}){state}"]
@@ -262,12 +288,19 @@ KINDS = (
             else [f"{_trained(settings)[0]}, with their optimiser state, fitness and learning rates"]
         ),
     ),
-    Kind(("bundle",), "the trained networks, once", "one shot, mixture", _in(AtTheEnd), details=_bundle),
+    Kind(
+        ("bundle",),
+        "the trained networks, once",
+        "one shot, mixture",
+        _in(AtTheEnd),
+        details=_bundle,
+        kept="the networks that this site has trained on its own",
+    ),
     Kind(
         ("statistics", "state"),
         "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
-        "or a conditional mixture the share of each class in its batches; with `reconstruction` too, the mean image of "
-        "each class of ten images or more",
+        "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
+        "each class of ten patients or more",
         "networks that have them; in some modes as a part of the weights",
         lambda settings: _has_peers(settings) and bool(_buffers(settings)),
         WithNoise.EXACT,
@@ -308,19 +341,31 @@ KINDS = (
         _leaves_final,
         WithNoise.DERIVED,
         details=_final,
+        kept="the final model",
     ),
-    Kind(("samples",), "how many samples it has", "rounds", _in(InRounds)),
+    Kind(
+        ("samples",),
+        "how many samples it has",
+        "rounds; one shot and mixture, with `share_histograms`",
+        _sends_samples,
+    ),
     Kind(
         ("histogram",),
         "how many samples of each class it has",
-        "rounds, one shot and mixture, with `share_histograms`",
-        _shares_histogram,
+        "rounds with `sampling: balanced` or `weighting: kl`; one shot with `share_histograms`",
+        _sends_histogram,
     ),
     Kind(
         ("summary",),
-        "which classes it has, the mean and standard deviation of its images, and the accuracy of a classifier",
-        "one shot, mixture",
-        _in(AtTheEnd),
+        "which classes it has, the mean and standard deviation of each colour channel, and its classifier's accuracy",
+        "one shot",
+        _in(OneShot),
+    ),
+    Kind(
+        ("range",),
+        "if its images fit no standard value range, a checksum of their extreme values, which narrows these down",
+        "the split `own` without `data.window`, `data.classes` and `data.channels`",
+        _infers_range,
     ),
     Kind(
         ("digest",),
@@ -331,19 +376,28 @@ KINDS = (
     Kind(("losses",), "the losses of each round, to the leader", "rounds", _in(InRounds)),
     Kind(
         ("metrics",),
-        "its newest losses, metrics and timings, and how many samples it has trained on",
+        "its newest losses, timings and counters of the exchange, how many samples it has trained on, and each metric "
+        "that is one number, with the number of cases and patients that it was measured on",
         "always",
         _has_peers,
     ),
     Kind(
+        ("by_class",),
+        "its newest metrics by class, on the test data that all workers have",
+        "all splits but `own`; never in a study",
+        lambda settings: _has_peers(settings) and settings.deals_samples and not _is_site(settings),
+    ),
+    Kind(
         ("report",),
-        "when it finishes or stops, for the leader's table: in how many steps it has trained, and its last metrics",
+        "when it finishes or stops, for the leader's table: in how many steps it has trained, and the last value of "
+        "each metric that is one number",
         "a study",
         _is_site,
     ),
     Kind(
         ("verdict",),
-        "its verdict: its metric alone and together, the interval and the number of test samples; nothing by class",
+        "its verdict, or why it has none: its metric alone and together, the interval, and the numbers of test samples "
+        "and of batches; the same for the classes that it trains on, as one group",
         "a study with `run.share_verdict`",
         lambda settings: _is_site(settings) and settings.run.share_verdict,
     ),
@@ -356,7 +410,7 @@ KINDS = (
     ),
     Kind(
         ("hello",),
-        "what all workers must agree on (settings, class names or their digest, channels, value range, shapes and "
+        "what all workers must agree on (settings, class names or their digest, channels, bit depth, shapes and "
         "checksums of the initial networks and the code), and the steps of its checkpoints",
         "always",
         _has_peers,
@@ -364,13 +418,13 @@ KINDS = (
     ),
     Kind(
         ("lease",),
-        "a heartbeat: its step, clock and process ID, the workers that it sees, and the machine's name (in a study, a "
-        "pseudonym)",
+        "a heartbeat: its step, clock, process ID and start time, the workers that it sees, and the machine's name (in "
+        "a study, a pseudonym)",
         "always",
         _has_peers,
         WithNoise.PUBLIC,
         details=lambda settings: [
-            "a heartbeat: its step, clock and process ID, the workers that it sees, and "
+            "a heartbeat: its step, clock, process ID and start time, the workers that it sees, and "
             + ("a pseudonym of this machine" if settings.seats else "the name of this machine")
         ],
     ),
@@ -380,6 +434,7 @@ KINDS = (
         "sampling",
         "rounds",
         _in(InRounds),
+        details=_announced,
     ),
     Kind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
@@ -390,7 +445,7 @@ KINDS = (
     ),
     Kind(
         ("notice",),
-        "if it is refused, the reason, with the settings that differ",
+        "if it is refused, the reason, with the agreed values that differ",
         "always",
         _has_peers,
         WithNoise.PUBLIC,
@@ -454,25 +509,20 @@ def disclosure(settings: Experiment) -> list[str]:
     lines = ["To the other sites alone go:", *(f"  - {line}" for line in leaving(settings))]
     lines += ["The leader of the study can read all of this too."] if _is_site(settings) else []
     lines += [f"The relay sees {line}." for line in leaving(settings, Reader.SERVER)]
+    lines += [_retention(settings)] if _is_site(settings) else []
     if settings.mode.is_own:
         return [*lines, f"degan sends no sample and no label; the code of {settings.mode.algorithm} fills its vectors."]
     return [*lines, "No sample and no label leaves this site."]
 
 
-def is_about_content(fact: str) -> bool:
-    """Whether an agreed fact tells two datasets of the same format apart."""
-    return fact.startswith(OF_DATA) and not fact.startswith(OF_FORMAT)
-
-
-def allowed_facts(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """The facts that workers may compare. The fingerprint in each header is computed from them too."""
-    return {name: fact for name, fact in facts.items() if not (has_noise(settings) and is_about_content(name))}
-
-
-def progress_of(news: bytes) -> bytes:
-    """The part of `degan.storage.runs.journal.Journal.newest` that does not depend on the data."""
-    stats = json.loads(news).get("stats", {})
-    return json.dumps({"stats": {name: stats[name] for name in PROGRESS if name in stats}, "metrics": {}}).encode()
+def _retention(settings: Experiment) -> str:
+    """For how long the relay of a study has a site's messages."""
+    hours = settings.bus.keep_result_h
+    kept = " and ".join(kind.kept for kind in sent_in(settings) if kind.kept and hours > 1)
+    longer = [f"{kept} for {hours:g} hours (bus.keep_result_h)"] if kept else []
+    longer += ["the report for as long as the study exists"] if is_sent(settings, "report") else []
+    but = f", but {', and '.join(longer)}" if longer else ""
+    return f"The relay keeps the encrypted messages for an hour after this site exits{but}."
 
 
 def kind_of_file(path: PurePath) -> str:

@@ -65,8 +65,8 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     assert made.meeting.pattern.leadership.leaders == (2, 0)
     met = seen["Rendezvous"]
     assert met["may_replay"] is False
-    # MD-GAN does not use histograms, so it does not send them.
-    assert met["peer_info"] == (own_info if mode == "federated" else {"samples": own_info["samples"]})
+    # Neither reads histograms, so neither sends them.
+    assert met["peer_info"] == {"samples": own_info["samples"]}
     assert "fact" in str(met["agreed"])
 
 

@@ -148,12 +148,12 @@ ALWAYS = {"hello", "lease", "digest"}
     ("mode", "networks", "kinds"),
     [
         ({"name": "partial_exchange"}, GAN, {"part", "state", "final", "metrics"}),
-        ({"name": "fedadam", "local_steps": 1, "fraction": 1}, {}, {"result", "losses", "samples", "histogram"}),
+        ({"name": "fedadam", "local_steps": 1, "weighting": "kl"}, {}, {"result", "losses", "samples", "histogram"}),
         ({"name": "multi_discriminator", "swap_every": 0.01}, GAN, {"result", "asked", "moments", "swap"}),
         ({"name": "gossip"}, GAN, {"model", "statistics"}),
         ({"name": "cellular", "grid": [1, 2], "batches": 1}, {"model": GAN["model"]}, {"offer"}),
         (ONE_SHOT, {}, {"bundle", "summary", "histogram", "pictures"}),
-        ({"name": "mixture"}, GAN | {"conditional": True}, {"bundle", "summary", "histogram"}),
+        ({"name": "mixture"}, GAN | {"conditional": True}, {"bundle", "samples"}),
     ],
     ids=lambda value: value.get("name") if isinstance(value, dict) else "",
 )

@@ -1,0 +1,180 @@
+"""The fields that may leave a worker in its structured messages; `degan.runtime.gate` lets no other through.
+
+| message | a field that is not listed here |
+| --- | --- |
+| `metrics`, and the metrics in a `report` | stays in the run folder, which has more than the peers need |
+| `hello`, `lease`, `report`, the facts of a `bundle` | is a defect: the message is refused |
+
+A `notice` quotes only the `hello` and the `lease` of two workers.
+
+To send a new field, add it here, and name it in the words of its kind in `degan.storage.runs.outgoing`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import has_noise
+
+# --- metrics --------------------------------------------------------------------------------------------
+
+# Of a line of statistics, single numbers leave under any name, because the user names the losses; and these collections
+# about the exchange.
+OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped_from", "g_parent", "mixture")
+# The fields of a line of statistics that do not depend on the data.
+PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
+OF_METRIC = ("step", "worker", "images", "metric", "value", "seconds", "better", "ranks", "part", "cases", "patients")
+# With the kind `by_class`, also these.
+OF_METRIC_BY_CLASS = ("classes",)
+
+
+def news_of(news: bytes, kinds: Collection[str]) -> bytes:
+    """The part of `degan.storage.runs.journal.Journal.newest` that leaves a worker which may send these kinds."""
+    newest = json.loads(news)
+    stats = newest.get("stats", {})
+    if "metrics" not in kinds:
+        return json.dumps({"stats": _only(stats, PROGRESS), "metrics": {}}).encode()
+
+    stats = {name: value for name, value in stats.items() if _is_number(value) or name in OF_EXCHANGE}
+    return json.dumps({"stats": stats, "metrics": metrics_of(newest.get("metrics", {}), kinds)}).encode()
+
+
+def metrics_of(lines: Mapping[str, Mapping[str, Any]], kinds: Collection[str]) -> dict[str, dict[str, Any]]:
+    """As `news_of`, for lines of metrics.jsonl by name. Every value that is not one number counts as one by class."""
+    if "by_class" in kinds:
+        return {name: _only(line, OF_METRIC + OF_METRIC_BY_CLASS) for name, line in lines.items()}
+    return {name: _only(line, OF_METRIC) for name, line in lines.items() if _is_number(line.get("value"))}
+
+
+def parts_of_news(news: bytes) -> Iterator[tuple[str, Any]]:
+    """The lines in the result of `news_of` that are of the kind `by_class`."""
+    return (("by_class", line) for line in json.loads(news)["metrics"].values() if not _is_number(line.get("value")))
+
+
+def _is_number(value: object) -> bool:
+    """None stands for a number that is not finite."""
+    return value is None or isinstance(value, int | float)
+
+
+def _only(fields: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if name in names}
+
+
+# --- lease and report -----------------------------------------------------------------------------------
+
+OF_LEASE = (
+    *("worker", "incarnation", "host", "pid", "birth"),
+    *("phase", "step", "since", "beat", "seen", "term", "heard", "common", "helper"),
+)
+# Each field with its kind.
+OF_REPORT = {
+    "step": "report",
+    "took_part": "report",
+    "metrics": "report",
+    "samples": "samples",
+    "verdict": "verdict",
+}
+OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "seeds")
+OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better")
+
+
+def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The values of a report, each with its kind; a value that is not listed has a kind that no run may send."""
+    for name, value in report.items():
+        yield OF_REPORT.get(name, f"{name} in a report"), value
+
+    verdict = report.get("verdict") or {}
+    yield from ((f"{name} in a verdict", value) for name, value in verdict.items() if name not in OF_VERDICT)
+    for comparison in filter(None, (verdict.get("overall"), verdict.get("own"))):
+        yield from ((f"{name} in a verdict", value) for name, value in comparison.items() if name not in OF_COMPARISON)
+
+
+# --- bundle ---------------------------------------------------------------------------------------------
+
+# What its networks were built for.
+OF_FORM = ("sample_shape", "classes")
+
+
+def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[str, Any]:
+    """The facts of a bundle for an algorithm that reads at most the number of samples, which the first class has."""
+    counts, channels = facts["counts"], len(facts["mean"])
+    total = [sum(counts) if has_samples else 1.0] + [0.0] * (len(counts) - 1)
+    return {"counts": total, "accuracy": None, "mean": [0.0] * channels, "std": [1.0] * channels}
+
+
+def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """As `parts_of_report`. A count of 1 says only that a worker has the class."""
+    counts, told = facts["counts"], {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
+    if told != without_summary(facts):
+        yield "summary", told
+    if max(counts) > 1:
+        yield "samples", sum(counts)
+        yield "histogram", counts if any(counts[1:]) else None
+    yield from ((f"{name} in a bundle", value) for name, value in facts.items() if name not in (*told, *OF_FORM))
+
+
+# --- hello ----------------------------------------------------------------------------------------------
+
+OF_HELLO = ("agreed", "checkpoints", "peer_info")
+OF_PEER_INFO = ("samples", "histogram")
+# What workers compare beside their settings and the ranges of their values, each with its kind. The format of the data
+# is the same at all workers of a run, so it tells a worker nothing about another one.
+FACTS = {
+    r"protocol": "hello",
+    r"code \(sha256\)": "hello",
+    r"mode \(vectors\)|mode\.\w+ \(edges\)": "hello",
+    r"model \((number of values|sample shape|init_from|sum of the first weights|values of .+)\)": "hello",
+    r"model \((sha256 of the features|digest of the frozen parameters)\)": "hello",
+    r"data \((classes|channels)\)": "hello",
+    r"data \((samples|digest)\)": "digest",
+}
+RANGE = "data (range of "
+# The ranges of `degan.data.pixels` that name a format. Any other is the lowest and the highest value of the images.
+STANDARD_RANGES = ("none", "0 to 1", "-1 to 1", "0 to 255", "0 to 4095", "0 to 65535", "-1024 to 3071")
+# Stands for such a range, with a checksum or, in a run with noise, without.
+INFERRED, DECLARE = "the range of its own images", "(declare data.window)"
+
+
+def parts_of_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """As `parts_of_report`; `settings` are the names of those that the workers compare."""
+    yield from ((f"{name} in a hello", value) for name, value in hello.items() if name not in OF_HELLO)
+    for name, value in hello["peer_info"].items():
+        yield name if name in OF_PEER_INFO else f"{name} in a hello", value
+    for name, value in hello["agreed"].items():
+        yield "hello" if name in settings else _kind_of_fact(name, value), {name: value}
+
+
+def _kind_of_fact(name: str, fact: object) -> str:
+    if name.startswith(RANGE):
+        if _is_standard(fact) or fact == f"{INFERRED} {DECLARE}":
+            return "hello"
+        if str(fact).startswith(INFERRED):
+            return "range"
+    return next((kind for pattern, kind in FACTS.items() if re.fullmatch(pattern, name)), f"{name} in a hello")
+
+
+def _is_standard(fact: object) -> bool:
+    # The fix follows in brackets.
+    return str(fact).partition(" (")[0] in STANDARD_RANGES
+
+
+def allowed_facts(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
+    """The facts as workers may compare them. The fingerprint in each header is computed from these too."""
+    is_noisy, allowed = has_noise(settings), {}
+    for name, fact in facts.items():
+        if name.startswith(RANGE) and not _is_standard(fact):
+            checksum = "" if is_noisy else f", checksum {hashlib.sha256(str(fact).encode()).hexdigest()[:4]}"
+            allowed[name] = f"{INFERRED}{checksum} {DECLARE}"
+        elif not (is_noisy and _kind_of_fact(name, fact) == "digest"):
+            allowed[name] = fact
+    return allowed
+
+
+def has_unchecked_range(agreed: Mapping[str, Any]) -> bool:
+    """Whether this worker scales its images by a range that it cannot compare with those of its peers."""
+    return f"{INFERRED} {DECLARE}" in agreed.values()
