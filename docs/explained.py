@@ -232,7 +232,7 @@ EXPLANATIONS: dict[str, str] = {
     "mode.federated.cohort": "Number of workers that a round asks, instead of `fraction`.",
     "mode.federated.sampling": "How the cohort is drawn. `balanced` asks holders of rarely seen classes first.",
     "mode.federated.share_histograms": (
-        "Whether workers report their class counts. `sampling: balanced` and `weighting: kl` need them."
+        "Whether workers may report their class counts. They do so only with `sampling: balanced` or `weighting: kl`."
     ),
     "mode.federated.local_time_s": (
         "How long each worker trains in a round, instead of `local_steps`; see [unequal sites](study.md#unequal-sites)."
@@ -457,7 +457,9 @@ EXPLANATIONS: dict[str, str] = {
     ),
     "bus.unbounded_backlog": "Rounds that are kept where slack is `null`.",
     "bus.finish_timeout_s": "How long a worker waits for the others at the end.",
-    "bus.keep_result_h": "For how many hours a worker that was away at the end can still get the final model.",
+    "bus.keep_result_h": (
+        "For how many hours a worker that was away at the end can still get the final model, or a study's bundles."
+    ),
     "bus.stall_timeout_s": "How long a worker waits for a live peer without progress, beyond two `local_time_s`.",
     "bus.begin_with": (
         "How many workers are enough to start or resume a run after `connect_timeout_s`; the others join later. "

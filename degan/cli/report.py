@@ -21,13 +21,16 @@ def _report(argv: Sequence[str] | None) -> int:
     parser.add_argument(
         "--out", metavar="DIR", help="folder for a study's report and final model; default: runs/NAME-study"
     )
+    parser.add_argument("--real-images", action="store_true", help="show the training images of your own data too")
     words = parser.parse_args(argv)
     if words.run.is_file():
+        if words.real_images:
+            raise UsageError("--real-images: is for a run folder; the leader of a study has no images")
         from launch.output import Output
         from launch.study import report
 
         return report.write(str(words.run), words.out, Output())
     if words.out is not None:
         raise UsageError("--out: is for the file of a study; the report of a run is written into its folder")
-    print(write_report(words.run))
+    print(write_report(words.run, words.real_images))
     return 0

@@ -55,6 +55,11 @@ class Shard:
         return np.asarray(self._source.labels[self._indices])
 
     @property
+    def groups(self) -> np.ndarray:
+        """As `labels`: equal for the samples of one patient or volume, and different for all others."""
+        return self._indices if self._source.groups is None else np.asarray(self._source.groups[self._indices])
+
+    @property
     def batches_per_epoch(self) -> int:
         """Whole batches in one epoch; at least 1."""
         return max(1, len(self._indices) // self._batch_size)

@@ -18,6 +18,7 @@ from degan.reports.compare_data import Entry, Group, by_data
 from degan.reports.compare_tables import groups_table, has_repeats, runs_table, settings_table
 from degan.reports.figures import is_wide
 from degan.reports.page import page_of, write_page
+from degan.reports.sections.samples import has_private_reals
 from degan.reports.text import count, finite, many, octets, or_dash, pretty, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import Point
@@ -115,7 +116,8 @@ def _samples(best_first: Sequence[Entry], anchor: str, room_bytes: int) -> Itera
             value = f"{word(entry.metric)} {or_dash(entry.last, finite)}" if entry.metric else ""
             fitting.append(Shown(picture, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
     if fitting:
-        reals = next(filter(None, (images.whole_png(entry.run.folder / REALS) for entry, _ in paths)), b"")
+        public = [entry.run.folder for entry, _ in paths if not has_private_reals(entry.run)]
+        reals = next(filter(None, (images.whole_png(folder / REALS) for folder in public)), b"")
         shown = Shown(Picture("reals", reals), f"{anchor}-reals", "Real samples")
         yield Grid([shown if 0 < len(reals) <= room_bytes else None, *fitting], "pictures")
     if len(fitting) < len(paths):

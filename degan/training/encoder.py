@@ -40,15 +40,11 @@ class Encoder:
         shard: the worker's training images.
         sample_shape: (channels, height, width).
         classes: of a conditional pair; 1 for another.
-
-    Attributes:
-        counts: the shard's images of each class, int64 (classes,).
     """
 
     def __init__(self, shard: Shard, sample_shape: tuple[int, ...], latent: int, classes: int, device: torch.device):
         self._basis = _lowest_frequencies(sample_shape, latent).to(device)
         labels = shard.labels if classes > 1 else np.zeros(len(shard), np.int64)
-        self.counts = torch.from_numpy(np.bincount(labels, minlength=classes)).to(device)
         means = torch.zeros(classes, latent, dtype=torch.float64)
         covariances = torch.zeros(classes, latent, latent, dtype=torch.float64)
         for label in np.unique(labels).tolist():

@@ -74,8 +74,8 @@ MUTANTS = (
     Mutant(
         "losses leave beside the noise",
         "degan/runtime/gate.py",
-        "outgoing.progress_of(news)",
-        "news",
+        "outgoing_fields.news_of(self._news, self._allowed)",
+        "self._news",
         f"{OF_CAPTURE}test_only_noised_vectors_differ",
     ),
     Mutant(
