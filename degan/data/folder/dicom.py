@@ -26,7 +26,7 @@ import numpy as np
 from degan.data.extras import library
 from degan.data.folder import dicom_jpeg
 from degan.data.folder.geometry import View, view_of
-from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, SCREEN, SECTION, Reading
+from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, SCREEN, SECTION, Reading
 from degan.data.history import hashed
 from degan.data.names import normal
 from degan.data.pixels import COLOUR, CT, FLOATS, GREY, HOUNSFIELD, INTEGERS, OWN_RANGE, Scale
@@ -141,7 +141,7 @@ def family_name(path: Path) -> str:
     return str(_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
 
 
-def values(source: Path | BinaryIO, reading: Reading) -> Iterator[np.ndarray]:
+def values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.ndarray]:
     """The frames as they are measured: rescaled if the dataset decides on their range, else as `images` gives them."""
     dataset = _dataset(source)
     is_shared = _kind(dataset) in (INTEGERS, FLOATS)

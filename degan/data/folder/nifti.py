@@ -1,7 +1,7 @@
 """NIfTI volumes, read with nibabel. Each slice is a sample, shown as its DICOM image is (`geometry`).
 
-A volume is cut in the plane `data.plane`. Without it, thick slices are taken as they were acquired, and other volumes
-are cut into axial slices. One slice stays one slice. Of a time series the first volume is used.
+A volume is cut in the plane `data.plane`. Without it, thick slices and thin slabs are taken as they were acquired, and
+other volumes are cut into axial slices. One slice stays one slice. Of a time series the first volume is used.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy as np
 
 from degan.data.extras import library
 from degan.data.folder.geometry import AXIAL, PLANES, View, view_of
-from degan.data.folder.reading import ACQUIRED, MASK, SECTION, Reading
+from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
 
 SUFFIXES = (".nii", ".nii.gz")
@@ -25,6 +25,8 @@ _BIDS = re.compile(r"(?:^|/)(sub-[A-Za-z0-9]+)(?:_[^/]*)?\.nii(?:\.gz)?$")
 _LABEL_INTENTS = (1002, 1003)
 # A slice is thick if its voxels are at least this many times as long as they are wide.
 _THICK = 1.5
+# A volume is a slab if it is at least this many times as wide as it is deep.
+_SLAB = 4
 
 
 class Volume(NamedTuple):
@@ -53,7 +55,7 @@ def subject(path: str) -> str:
     return found[1] if found else ""
 
 
-def read(path: Path, reading: Reading) -> Volume:
+def read(path: Path, reading: Reading = DEFAULT) -> Volume:
     """Read a file. Raises Exception: of any kind, as nibabel does."""
     image = _nibabel().load(path, mmap=False)
     if not hasattr(image, "affine") or len(image.shape) < 2:
@@ -90,11 +92,14 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
     steps = affine[:3, :3].T * (-1, -1, 1)
     lengths = np.linalg.norm(steps, axis=1)
     directions = steps / np.where(lengths > 0, lengths, 1)[:, None]
+    extents = lengths * values.shape
 
     if values.shape.count(1) == 1:
         across = values.shape.index(1)
     elif plane is None and lengths.max() >= _THICK * np.median(lengths):
         across = int(lengths.argmax())
+    elif plane is None and np.median(extents) >= _SLAB * extents.min():
+        across = int(extents.argmin())
     else:
         across = int(np.abs(directions[:, PLANES.index(plane or AXIAL)]).argmax())
     columns, rows = (axis for axis in range(3) if axis != across)

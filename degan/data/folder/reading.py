@@ -28,3 +28,7 @@ class Reading(NamedTuple):
     @property
     def is_first(self) -> bool:
         return self.version == FIRST
+
+
+# That of a new run without `data.plane`.
+DEFAULT = Reading()

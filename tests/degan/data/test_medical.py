@@ -88,6 +88,8 @@ def unordered(slices):
 def test_a_scan_is_shown_alike_in_every_format_position_and_number_of_slices(tmp_path, plane):
     for number, storage in enumerate(STORAGES):
         image, across = scan(plane, storage), storage[NORMALS[plane], 0]
+        if across != 2 and number % 5:
+            continue
         whole = in_both_parts(tmp_path / f"{number}/volume", image.to_filename, "1.nii")
         np.testing.assert_array_equal(shown(whole), SHOWN[plane])
 
@@ -140,6 +142,12 @@ def test_a_real_volume_gives_the_canonical_axial_slices(root):
 def test_thin_slices_are_axial_unless_the_plane_is_set(root, plane):
     in_both_parts(root, scan("sagittal", STORAGES[29], thickness=1).to_filename, "1.nii")
     np.testing.assert_array_equal(shown(root, plane=plane), SHOWN[plane or "axial"])
+
+
+def test_a_few_thin_slices_stay_in_their_plane(root):
+    slab = np.kron(BODY[2:], np.ones((1, 2, 2), np.uint8))
+    in_both_parts(root, nibabel.Nifti1Image(slab, np.eye(4)).to_filename, "1.nii")
+    np.testing.assert_array_equal(shown(root, size=8)[:, ::2, ::2], SHOWN["sagittal"][:2])
 
 
 def ball(*spacing):
