@@ -32,7 +32,7 @@ def codecs() -> Any:
     return library("imagecodecs", "DICOM files in JPEG")
 
 
-def decode_frame(source: bytes, runner: Any) -> bytes:
+def decode_frame(source: bytes, runner: Any) -> bytearray:
     """The stored values of a frame; pydicom converts their colours. Raises ValueError: the frame is cut off."""
     has_end = _END in source[source.rfind(_SCAN) :]
     if runner.transfer_syntax in _JPEG_LS:
@@ -50,4 +50,5 @@ def decode_frame(source: bytes, runner: Any) -> bytes:
     is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)
     runner.set_option("planar_configuration", int(is_planar))
     runner.set_option("bits_allocated", 8 * values.itemsize)
-    return np.asarray(values, values.dtype.newbyteorder("<")).tobytes()
+    # pydicom extends the sign of JPEG-LS in place.
+    return bytearray(np.asarray(values, values.dtype.newbyteorder("<")).tobytes())

@@ -53,7 +53,7 @@ class View(NamedTuple):
     def apply(self, values: np.ndarray, rows_axis: int = 0) -> np.ndarray:
         """Turn and mirror the axis of the rows and the one after it."""
         values = values.swapaxes(rows_axis, rows_axis + 1) if self.is_transposed else values
-        return np.flip(values, [rows_axis + axis for axis, step in enumerate(self.steps) if step < 0])
+        return np.flip(values, tuple(rows_axis + axis for axis, step in enumerate(self.steps) if step < 0))
 
     def size(self, width: int, height: int) -> tuple[int, int]:
         """(width, height) of a stored slice as it is shown, in square pixels of the finer spacing."""

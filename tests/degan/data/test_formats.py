@@ -171,6 +171,19 @@ def test_every_jpeg_is_read_without_the_gpl_decoder(tmp_path, without_gpl, name)
         found_in(compressed(tmp_path / "cut", name, end=-40))
 
 
+def test_signed_jpeg_ls_of_12_bits(root, without_gpl):
+    # As pyjpegls encodes these values; imagecodecs writes 16 bits only.
+    stream = "ffd8fff7000b0c0010001001011100ffda0008010100000000000000001f"
+    stream += "fd81041084211111111103ff7fe040040820842108888888881fc0ffd900"
+    values = np.array([-2048, 2047], np.int16).repeat(128).reshape(16, 16)
+    dataset = pydicom.dcmread(save_dicom(root / "1.dcm", values, BitsStored=12, HighBit=11))
+    dataset.file_meta.TransferSyntaxUID = pydicom.uid.JPEGLSLossless
+    dataset.PixelData = pydicom.encaps.encapsulate([bytes.fromhex(stream)])
+    np.testing.assert_array_equal(
+        levels(taken(in_both_parts(root / "set", dataset.save_as), size=16))[0, 0], 255 * (values > 0)
+    )
+
+
 def test_signed_lossless_jpeg(root, without_gpl):
     samples = taken(compressed(root, "SV1", is_signed=True), size=32)
     np.testing.assert_allclose(levels(samples)[0, 0], 255 * WAVES, atol=0.6)
