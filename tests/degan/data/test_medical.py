@@ -17,6 +17,7 @@ from degan.data.sources import dataset
 from degan.errors import DataError
 from degan.settings.schema.data import Own
 from degan.storage.artifacts.saved import settings_of
+from tests.degan.data.test_check import aged
 from tests.degan.data.test_formats import NIFTI, RAMP, in_both_parts, levels
 from tests.degan.data.test_growth import Site
 from tests.support.pictures import everything, folder_of, found_in, labels_of, make, save_dicom, taken
@@ -142,6 +143,12 @@ def test_a_real_volume_gives_the_canonical_axial_slices(root):
 def test_thin_slices_are_axial_unless_the_plane_is_set(root, plane):
     in_both_parts(root, scan("sagittal", STORAGES[29], thickness=1).to_filename, "1.nii")
     np.testing.assert_array_equal(shown(root, plane=plane), SHOWN[plane or "axial"])
+
+
+def test_the_cache_keeps_the_planes_apart(root):
+    in_both_parts(root, nibabel.Nifti1Image(BODY[:, :3, :2], np.eye(4)).to_filename, "1.nii")
+    aged(root)
+    assert [found_in(root, plane=plane).train for plane in SHOWN] == [(2,), (3,), (4,)]
 
 
 def test_a_few_thin_slices_stay_in_their_plane(root):
@@ -349,6 +356,7 @@ def test_a_stored_run_reads_its_data_as_it_did(tmp_path, capsys, monkeypatch, ha
     file.write_text(json.dumps(stored)) if has_history else file.unlink()
 
     # A new run on the same files fills the cache.
+    aged(site.root)
     assert len(shown(site.root)) == 5 and found_in(site.root).digest != stored["digests"][-1]
     for steps in (4, 6):
         samples = everything(load(settings_of(site.run).data, 4, "train"))

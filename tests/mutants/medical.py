@@ -1,0 +1,60 @@
+"""Mutants of DICOM and NIfTI: ranges, geometry, the types of images, and the rules of stored runs."""
+
+from tests.mutants.mutant import Mutant
+
+FORMATS, TESTS = (f"tests/degan/data/test_{name}.py::" for name in ("formats", "medical"))
+CHECK, DICOM, GEOMETRY, MEDICAL, NIFTI = (
+    f"degan/data/folder/{name}.py" for name in ("check", "dicom", "geometry", "medical", "nifti")
+)
+
+MUTANTS = (
+    Mutant(
+        "signed pixels have the range of unsigned ones",
+        DICOM,
+        'lowest = -(2 ** (bits - 1)) if dataset.get("PixelRepresentation") else 0',
+        "lowest = 0",
+        FORMATS + "test_signed_pixels_without_a_window",
+    ),
+    Mutant(
+        "a VOI LUT repeats its first 256 entries",
+        DICOM,
+        "(frame - first).clip(0, count - 1)",
+        "(frame - first).clip(0, count - 1) % 256",
+        FORMATS + "test_a_voi_lut_of_any_form",
+    ),
+    Mutant(
+        "a site keeps the window of its CT",
+        MEDICAL,
+        "len(windows) > 1 or isinstance(data.split, Own)",
+        "len(windows) > 1",
+        TESTS + "test_sites_map_ct_alike_whatever_their_files_ask_for",
+    ),
+    Mutant(
+        "a transposed slice keeps the aspect of its pixels",
+        GEOMETRY,
+        "1 / aspect if is_transposed else aspect",
+        "aspect",
+        TESTS + "test_a_disc_in_dicom_is_a_disc",
+    ),
+    Mutant(
+        "NIfTI has the axes of DICOM",
+        NIFTI,
+        "* (-1, -1, 1)",
+        "* (1, 1, 1)",
+        TESTS + "test_an_oblique_scan_is_turned_as_nibabel_turns_it",
+    ),
+    Mutant(
+        "converted radiographs are left out beside others",
+        MEDICAL,
+        "if main != ACQUIRED:",
+        "if True:",
+        TESTS + "test_converted_images_are_samples",
+    ),
+    Mutant(
+        "all reading rules share a cache",
+        CHECK,
+        "{reading.version}:{reading.plane}:",
+        "",
+        TESTS + "test_the_cache_keeps_the_planes_apart",
+    ),
+)
