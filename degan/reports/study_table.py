@@ -18,7 +18,7 @@ from degan.settings import Experiment
 from degan.settings.schema.modes import InRounds
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.records import Records
-from degan.storage.runs.sites import Site, Study
+from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, Site, Study
 from degan.storage.runs.verdict import Comparison
 from degan.utils.atomic import write_whole
 
@@ -99,7 +99,9 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     Args:
         records: has the sites' metrics.
     """
-    verdicts = {site.name: site.report.verdict for site in study.sites if site.report and site.report.verdict}
+    # The figures of a site with another model are not those of the study's result.
+    counted = [site for site in study.sites if site.state != OTHER_MODEL]
+    verdicts = {site.name: site.report.verdict for site in counted if site.report and site.report.verdict}
     judged = [verdict.overall for verdict in verdicts.values() if verdict.overall]
     names = facts.measured(records)
     if settings.classifier is not None and len(judged) == len(study.sites):
@@ -109,7 +111,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
 
     rows = []
     for site in study.sites:
-        row = _of_site(site, settings) | _of_metrics(records, names, site)
+        row = _of_site(site, settings) | (_of_metrics(records, names, site) if site in counted else {})
         verdict = verdicts.get(site.name)
         rows.append(row | (_compared(verdict.overall) if verdict and verdict.overall else {}))
         if verdict and verdict.own:
@@ -129,8 +131,27 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         "Differences are in percentage points." if judged and not judged[0].metric else "",
         *(f"No verdict for {name}: {verdict.why_not}." for name, verdict in verdicts.items() if verdict.why_not),
         f"No verdict has come from {', '.join(awaited)} so far." if awaited and settings.run.share_verdict else "",
+        *_cautions(study),
     ]
     return StudyTable(rows, head, " ".join(filter(None, notes)))
+
+
+def _cautions(study: Study) -> list[str]:
+    """A sentence for each reason why sites have no figures, or figures that could not be checked."""
+    reasons: dict[str, Callable[[Site], bool]] = {
+        "An error has ended {}; the site's own log has the cause.": lambda site: site.state == "failed",
+        "The records of {} are of other settings, code or seats, and are left out; send new invitations.": (
+            lambda site: site.state == OTHER_SETTINGS
+        ),
+        "The final model of {} differs from that of most sites, or has other classes; its figures are left out.": (
+            lambda site: site.state == OTHER_MODEL
+        ),
+        "The report of {} comes from an earlier degan, and names neither its settings nor its seat.": (
+            lambda site: site.report is not None and site.provenance is None and site.report.provenance is None
+        ),
+    }
+    found = {sentence: [site.name for site in study.sites if holds(site)] for sentence, holds in reasons.items()}
+    return [sentence.format(", ".join(names)) for sentence, names in found.items() if names]
 
 
 def _named(name: str) -> dict[str, Value]:
@@ -139,7 +160,7 @@ def _named(name: str) -> dict[str, Value]:
 
 def _of_site(site: Site, settings: Experiment) -> dict[str, Value]:
     unit, report = "round" if isinstance(settings.mode, InRounds) else "step", site.report
-    where = f" at {unit} {site.step:,}" if site.step and site.state != "finished" else ""
+    where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
     row = _named(site.name) | {"state": Value(site.state + where, {"state": site.state, "step": site.step})}
     if report and report.samples is not None:
         row["training samples"] = Value(text.count(report.samples), {"training_samples": report.samples})
@@ -154,8 +175,9 @@ def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str,
         shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
         at = records.measures[name].get(site.worker, {})
         # An earlier value must not pass for that of the final model.
-        value = at.get(site.step if site.state == "finished" else max(at, default=0))
-        if value is not None:
+        step = site.step if site.state == "finished" else max(at, default=0)
+        # The value before the first step is that of an untrained model.
+        if step and (value := at.get(step)) is not None:
             row[text.word(name)] = Value(shown(value), {text.word(name): value})
     return row
 

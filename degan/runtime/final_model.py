@@ -1,39 +1,51 @@
 """The final model of a run stays at the workers' nodes, for those who were away at its end.
 
-Each worker that finishes leaves a mark, and some leave the model. A worker that comes later, or still waits for the
-others, ends with that model. In a study the mark outlasts the model: sites that see it wait until a finished site
-offers the model again, and do not train a second one.
+Each worker that finishes leaves a mark with the digest of its weights, and some leave the model. A worker that comes
+later, or still waits for the others, ends with that model. In a study the mark outlasts the model: sites that see it
+wait until a finished site offers the model again, and do not train a second one.
+
+No single site decides what the result is. A model is taken only if its weights have the digest that most finished
+sites name (`degan.storage.runs.provenance`). Where the sites end with slightly different models, as on a graph, the
+medoid of those on offer is taken.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-import degan.settings
+import numpy as np
+
 from degan.runtime.connect import agreement, fingerprint
 from degan.runtime.mode import Arrays
 from degan.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import attendance
+from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
+from degan.storage.runs import attendance, provenance
+from degan.storage.runs.provenance import NOTHING, Mark, Model, Provenance, Vote
 from degan.training import names
 from degan.training.learner import Learner
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
-from peers.session.states import fetch_state, layout_of, post_state, read_state
+from peers.session.states import Vectors, fetch_state, layout_of, post_state, read_state
 from peers.types import Posted, Sought
 from peers.vectors.buffers import BufferPool
 from peers.wire.header import decode_header
 from peers.wire.layout import WholeVectors
 
-BOARD = "result"
+BOARD = provenance.RESULT
 # How long the mark of a study's site lasts.
 STUDY_MARK_S = 10 * 365 * 86_400
 # The time between two looks at the marks.
 LOOK_S = 1.0
+# The medoid is that of at most so many models, compared on about so many values of each vector.
+MOST_OFFERS, COMPARED = 15, 2**16
+# What a state from another machine may raise.
+MALFORMED = (MessageError, KeyError, TypeError, ValueError, AttributeError)
 
 
 class StopRequestedError(PeersError):
@@ -55,12 +67,31 @@ class Form(NamedTuple):
 
 
 class Left(NamedTuple):
-    """A state that a site has left at the relay; its vectors are not decoded yet."""
+    """A state that a site has left in a slot of the relay; its vectors are not decoded yet."""
 
     worker: int
     fingerprint: bytes
     form: Form
     posted: Posted
+
+
+class Offer(NamedTuple):
+    """A model on a board, with the digest of the weights that have arrived."""
+
+    worker: int
+    weights: str
+    vectors: Vectors
+    counters: dict[str, int]
+    alone_steps: int
+
+
+class Rebuilt(NamedTuple):
+    """A model in networks that were built for it."""
+
+    learner: Learner
+    form: Form
+    weights: str
+    alone_steps: int
 
 
 def _sizes(learner: Learner) -> dict[str, int]:
@@ -72,19 +103,79 @@ def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> Wh
     return layout_of(fingerprint(agreement(settings, learner, facts)), _sizes(learner))
 
 
+def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
+    """The SHA-256 of a model's vectors, without the discriminator where each worker has its own."""
+    own = names.DISCRIMINATOR if isinstance(settings.mode, MultiDiscriminator) else None
+    digest = hashlib.sha256()
+    for name, vector in sorted(vectors.items()):
+        if names.network_of(name) != own:
+            digest.update(np.ascontiguousarray(vector, "<f4").data)
+    return digest.hexdigest()[:32]
+
+
+def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
+    """For `mark`: the learner's model as it may leave; empty where noise keeps it here. `saved` is as of `give`."""
+    state = state_to_send(settings, learner, _sizes(learner), saved)
+    return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
+
+
+# --- marks ----------------------------------------------------------------------------------------------
+
+
+def _fitting(bus: Bus, settings: Experiment) -> dict[int, Mark]:
+    """By slot, the marks of a run with these settings."""
+    return {slot: one for slot, one in provenance.read_marks(settings, bus.finished()).items() if one.fits}
+
+
+def _seated(settings: Experiment, found: Mapping[int, Mark]) -> dict[int, Mark]:
+    """The marks by today's number of the seat that has left them; a seat that was given up has none."""
+    slots = provenance.by_seat(settings, {slot: one.provenance for slot, one in found.items() if one.provenance})
+    return {number: found[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots}
+
+
+def _provenances(found: Iterable[Mark]) -> list[Provenance]:
+    return [one.provenance for one in found if one.provenance is not None]
+
+
 def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
     """The workers that have finished a run with these settings, each with the incarnation that has left the mark."""
-    # The marks of stored studies include the batch size.
-    ours = fingerprint(degan.settings.between_workers(settings)), fingerprint(degan.settings.agreed(settings))
-    found = sorted(bus.finished().items())
-    return {worker: note[len(ours[0]) :].decode(errors="replace") for worker, note in found if note.startswith(ours)}
+    found = _fitting(bus, settings)
+    return {worker: one.incarnation for worker, one in _seated(settings, found).items() if found.get(worker) is one}
 
 
-def mark(bus: Bus, settings: Experiment) -> None:
-    """Show that this worker has the final model. Raises BusError."""
+def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
+    """What this worker's mark says; None where it has not finished a run with these settings."""
+    found = _seated(settings, _fitting(bus, settings)).get(bus.worker)
+    return found.provenance if found else None
+
+
+def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
+    """What the finished workers say about the model of a board; it has the model's step too."""
+    return provenance.agreed_model(_provenances(_seated(settings, _fitting(bus, settings)).values()), board)
+
+
+def mark(
+    bus: Bus,
+    settings: Experiment,
+    facts: Mapping[str, Any] = NOTHING,
+    models: Mapping[str, Model] = NOTHING,
+    is_taken: bool = False,
+) -> None:
+    """Show that this worker has finished. Arguments as of `degan.storage.runs.provenance.of`. Raises BusError."""
     seconds = STUDY_MARK_S if settings.security.study else settings.bus.keep_result_h * 3600
     if seconds:
-        bus.mark_finished(fingerprint(degan.settings.between_workers(settings)) + bus.incarnation.encode(), seconds)
+        mine = provenance.of(settings, bus.worker, facts, models, is_taken)
+        bus.mark_finished(provenance.as_mark(settings, bus.incarnation, mine), seconds)
+
+
+def mark_taken(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
+    """As `mark`, after `take`. An earlier mark for the same weights stays: it may lead to the model."""
+    before = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
+    if before is None or before.models and models and before.models != models:
+        mark(bus, settings, facts, models, is_taken=True)
+
+
+# --- giving ---------------------------------------------------------------------------------------------
 
 
 def give(
@@ -95,6 +186,7 @@ def give(
     saved: Arrays,
     alone_steps: int = 0,
     classes: int = 1,
+    board: str = BOARD,
 ) -> None:
     """Leave our networks at our node, before `mark`. Raises BusError.
 
@@ -110,8 +202,54 @@ def give(
 
     vectors, counters = state
     form = {"sample_shape": list(learner.sample_shape), "classes": classes}
-    post_state(bus, layout, BOARD, 0, vectors, {"counters": counters, "alone": alone_steps, **form})
-    bus.keep(BOARD, settings.bus.keep_result_h * 3600)
+    post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **form})
+    bus.keep(board, settings.bus.keep_result_h * 3600)
+
+
+class Reoffer(NamedTuple):
+    """What a finished worker does when it is started again.
+
+    Attributes:
+        must_mark, must_give: whether it leaves a new mark, and with it its model.
+        warning: why its model is not the run's result; else "".
+    """
+
+    must_mark: bool
+    must_give: bool
+    warning: str = ""
+
+
+def reoffer(
+    bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], models: Mapping[str, Model]
+) -> Reoffer:
+    """Compare a finished worker's `models_of` with what the nodes have."""
+    mine, before = models.get(BOARD), own_provenance(bus, settings)
+    if mine is None:
+        return Reoffer(bus.worker not in marks(bus, settings), False)
+    if before is not None and not before.is_taken and before.models.get(BOARD, mine) != mine:
+        return Reoffer(False, False, "the final checkpoint differs from the model with which this worker finished")
+
+    found, layout = _fitting(bus, settings), _layout(settings, learner, facts)
+    alike = {
+        slot: one.incarnation
+        for slot, one in sorted(found.items(), key=lambda item: item[0] != bus.worker)
+        if one.provenance is not None and one.provenance.models.get(BOARD, mine) == mine
+    }
+    offers = _offers(bus, settings, alike, layout, BOARD)
+    holder = next((offer.worker for offer in offers if offer.weights == mine.weights), None)
+    wanted = provenance.of(settings, bus.worker, facts, models, before is not None and before.is_taken)
+    must_mark = holder is None or bus.worker not in found or found[bus.worker].provenance != wanted
+    # One copy is enough, unless it is in our slot: a new mark no longer leads to it.
+    must_give = must_mark and holder in (None, bus.worker)
+
+    voters = [one for worker, one in _seated(settings, found).items() if worker != bus.worker]
+    theirs = provenance.agreed_model(_provenances(voters))
+    if provenance.has_one_model(settings) and not theirs.accepts(settings, mine.weights) and theirs.agreed:
+        return Reoffer(must_mark, must_give, f"this worker's final model differs from that of the others ({theirs})")
+    return Reoffer(must_mark, must_give)
+
+
+# --- taking ---------------------------------------------------------------------------------------------
 
 
 def take(
@@ -120,8 +258,11 @@ def take(
     learner: Learner,
     facts: dict[str, Any],
     prepare: Callable[[], object] | None = None,
+    board: str = BOARD,
 ) -> Taken | None:
-    """Load the final model, which this worker's own earlier incarnation may have left; None where there is none.
+    """Load the model on which the finished workers agree; None where no worker offers it.
+
+    This worker's own earlier incarnation may have left it.
 
     Args:
         prepare: called when a model has been found, before it is loaded.
@@ -130,57 +271,175 @@ def take(
     if not settings.security.study and _is_training(bus):
         return None
 
-    return take_from(bus, marks(bus, settings), fingerprint(agreement(settings, learner, facts)), learner, prepare)
+    found, layout = _fitting(bus, settings), _layout(settings, learner, facts)
+    givers = {slot: one.incarnation for slot, one in found.items()}
+    if not attendance.is_kept(settings):
+        # These workers delete no marks, so those of an earlier run must not vote.
+        return take_from(bus, settings, givers, layout.fingerprint, learner, prepare, board)
+
+    seated = _seated(settings, found) or found
+    votes = provenance.agreed_model(_provenances(seated.values()), board)
+    if votes.agreed is None and provenance.has_one_model(settings):
+        # A worker that has given up its own final model settles a tie.
+        others = [one for worker, one in seated.items() if worker != bus.worker]
+        votes = provenance.agreed_model(_provenances(others), board) if others else votes
+
+    def read(slot: int) -> Offer | None:
+        return next(_offers(bus, settings, {slot: givers[slot]}, layout, board), None)
+
+    offer = _chosen(settings, found, votes, read, board)
+    return None if offer is None else _load(offer, learner, prepare)
 
 
 def take_from(
-    bus: Bus, givers: Mapping[int, str], digest: bytes, learner: Learner, prepare: Callable[[], object] | None
+    bus: Bus,
+    settings: Experiment,
+    givers: Mapping[int, str],
+    digest: bytes,
+    learner: Learner,
+    prepare: Callable[[], object] | None,
+    board: str = BOARD,
 ) -> Taken | None:
     """As `take`, from the first of these workers and incarnations that has left a model with this fingerprint."""
-    layout = layout_of(digest, _sizes(learner))
+    offers = _offers(bus, settings, givers, layout_of(digest, _sizes(learner)), board)
+    return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
+
+
+def _load(offer: Offer, learner: Learner, prepare: Callable[[], object] | None) -> Taken | None:
+    try:
+        if prepare is not None:
+            prepare()
+        learner.load(offer.vectors, offer.counters)
+    except ValueError:
+        return None
+    return Taken(offer.worker, offer.alone_steps)
+
+
+def _offers(
+    bus: Bus, settings: Experiment, givers: Mapping[int, str], layout: WholeVectors, board: str
+) -> Iterator[Offer]:
+    """The intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in givers.items():
         try:
-            found = fetch_state(bus, layout, worker, Sought(incarnation, 0, 0, BOARD))
-            if found is not None:
-                vectors, values = found
-                taken = Taken(worker, int(values.get("alone", 0)))
-                if prepare is not None:
-                    prepare()
-                learner.load(vectors, {name: int(count) for name, count in values["counters"].items()})
-                return taken
-        except (BusError, MessageError, KeyError, TypeError, ValueError, AttributeError):
+            found = fetch_state(bus, layout, worker, Sought(incarnation, 0, 0, board))
+            offer = None if found is None else _offer(settings, worker, *found)
+        except (BusError, *MALFORMED):
             continue
-    return None
+        if offer is not None:
+            yield offer
 
 
-def rebuild(bus: Bus, settings: Experiment, build: Callable[[Form], Learner]) -> tuple[Learner, Form] | None:
-    """The final model for the leader of a study, who has no data to build the networks from; None where there is none.
+def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> Offer:
+    """Raises one of `MALFORMED`."""
+    counters = {name: int(count) for name, count in values["counters"].items()}
+    return Offer(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
+
+
+def _chosen(
+    settings: Experiment, found: Mapping[int, Mark], votes: Vote, read: Callable[[int], Offer | None], board: str
+) -> Offer | None:
+    """The offer that the vote accepts; of several different ones the medoid.
+
+    Args:
+        found: by slot, the marks that may lead to a model.
+        read: returns the model of a slot, if it has one.
+    """
+    sketches: dict[int, np.ndarray] = {}
+    # The marks of degan 0.2.0 name no weights. Unless a majority does, their models stand on their own.
+    is_open = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
+    offer = None
+    for slot, one in found.items():
+        named = one.provenance.models.get(board) if one.provenance else None
+        if named is not None and not votes.accepts(settings, named.weights) or len(sketches) == MOST_OFFERS:
+            continue
+        candidate = read(slot)
+        if candidate is None or not (named is None and is_open or votes.accepts(settings, candidate.weights)):
+            continue
+        if votes.agreed is not None:
+            return candidate
+        if named is None or candidate.weights == named.weights:
+            offer, sketches[slot] = candidate, _sketch(candidate.vectors)
+    if offer is None:
+        return None
+
+    def spread(slot: int) -> float:
+        mine = sketches[slot]
+        return float(
+            sum(np.linalg.norm(mine - other) if other.size == mine.size else 1e60 for other in sketches.values())
+        )
+
+    # Only one model is in memory at a time, so the medoid may have to be read again.
+    central = min(sketches, key=spread)
+    return offer if central == offer.worker else read(central)
+
+
+def _sketch(vectors: Vectors) -> np.ndarray:
+    """Evenly spaced values of a model, float64; a value that is not finite is far from all others."""
+    values = np.concatenate([vector[:: 1 + vector.size // COMPARED] for _, vector in sorted(vectors.items())])
+    return np.where(np.isfinite(values), values.astype(np.float64), 1e40)
+
+
+# --- for the organiser of a study, who has no data to build the networks from ----------------------------
+
+
+def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
+    """By slot, the marks of this experiment, also those from before a change of the seats."""
+    ours, found = provenance.experiment_of(settings), provenance.read_marks(settings, bus.finished())
+    return {slot: one for slot, one in found.items() if one.provenance and one.provenance.experiment == ours}
+
+
+def rebuild(
+    bus: Bus, settings: Experiment, build: Callable[[Form], Learner], votes: Vote, board: str = BOARD
+) -> Rebuilt | None:
+    """The model that the vote accepts; None where no site offers it.
 
     Raises:
         BusError: the relay does not answer.
-        MessageError: the model is damaged, of other networks, or of an earlier version that sent no form.
+        MessageError: all models are damaged, of other networks, or of an earlier version that sent no form.
     """
-    for left in left_on(bus, settings, BOARD):
-        learner = build(left.form)
-        layout = layout_of(left.fingerprint, _sizes(learner))
-        vectors, values = read_state(layout, left.posted, layout.kinds, BufferPool())
-        learner.load(vectors, {name: int(count) for name, count in values["counters"].items()})
-        return learner, left.form
-    return None
+    found, errors = of_experiment(bus, settings), list[Exception]()
+    learners: dict[Form, Learner] = {}
+    forms: dict[int, Form] = {}
+
+    def read(slot: int) -> Offer | None:
+        try:
+            if (left := left_on(bus, slot, found[slot].incarnation, board)) is None:
+                return None
+            forms[slot] = left.form
+            if left.form not in learners:
+                learners[left.form] = build(left.form)
+            layout = layout_of(left.fingerprint, _sizes(learners[left.form]))
+            return _offer(settings, slot, *read_state(layout, left.posted, layout.kinds, BufferPool()))
+        except MALFORMED as error:
+            errors.append(error)
+            return None
+
+    offer = _chosen(settings, found, votes, read, board)
+    if offer is None:
+        if errors:
+            raise errors[0] if isinstance(errors[0], MessageError) else MessageError("layout", str(errors[0]))
+        return None
+
+    form = forms[offer.worker]
+    learners[form].load(offer.vectors, offer.counters)
+    return Rebuilt(learners[form], form, offer.weights, offer.alone_steps)
 
 
-def left_on(bus: Bus, settings: Experiment, board: str) -> Iterator[Left]:
-    """The states that the finished sites have left on a board. Raises as `rebuild`."""
-    for worker, incarnation in marks(bus, settings).items():
-        posted = bus.fetch(worker, Sought(incarnation, 0, 0, board), sys.maxsize)
-        if posted is None or not posted.entries:
-            continue
-        # The mark vouches for the settings. The fingerprint also covers facts of the data, which only sites know.
-        theirs = decode_header(posted.entries[0].header).f
-        _, values = read_state(layout_of(theirs, {}), Posted(posted.round, posted.entries[:1]), (), BufferPool())
-        if "sample_shape" not in values:
-            raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
-        yield Left(worker, theirs, Form(tuple(values["sample_shape"]), values["classes"]), posted)
+def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> Left | None:
+    """The state that a finished site has left on a board; None for none. Raises as `rebuild`."""
+    posted = bus.fetch(slot, Sought(incarnation, 0, 0, board), sys.maxsize)
+    if posted is None or not posted.entries:
+        return None
+
+    # The mark vouches for the settings. The fingerprint also covers facts of the data, which only sites know.
+    theirs = decode_header(posted.entries[0].header).f
+    _, values = read_state(layout_of(theirs, {}), Posted(posted.round, posted.entries[:1]), (), BufferPool())
+    if "sample_shape" not in values:
+        raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
+    return Left(slot, theirs, Form(tuple(values["sample_shape"]), values["classes"]), posted)
+
+
+# --- waiting --------------------------------------------------------------------------------------------
 
 
 def _is_training(bus: Bus) -> bool:
@@ -202,7 +461,7 @@ class Watch:
         self._bus, self._settings = bus, settings
         self._is_site = settings.security.study is not None
         self._is_on = attendance.is_kept(settings)
-        self._marks = marks(bus, settings) if self._is_on else {}
+        self._marks = self._look() if self._is_on else {}
         self._next_look_s = 0.0
 
     def __call__(self) -> Collection[int]:
@@ -216,7 +475,11 @@ class Watch:
             raise StopRequestedError("the leader of the study has stopped it")
 
         if self._is_on and time.monotonic() >= self._next_look_s:
-            for worker, _ in marks(self._bus, self._settings).items() - self._marks.items():
+            for worker, _ in self._look().items() - self._marks.items():
                 raise LeaseExpiredError(f"worker {worker} has finished the run")
             self._next_look_s = time.monotonic() + LOOK_S
         return self._marks.keys() if self._is_site else ()
+
+    def _look(self) -> dict[int, str]:
+        found = _seated(self._settings, _fitting(self._bus, self._settings))
+        return {worker: one.incarnation for worker, one in found.items()}

@@ -9,6 +9,7 @@ import contextlib
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -20,12 +21,14 @@ from degan.runtime.on_end import leaders_mixture
 from degan.settings import Experiment
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.runs import sites
+from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import SHARDS
+from degan.storage.runs.provenance import Vote
 from degan.training import build
 from degan.training.learner import Learner
 from degan.utils import console
 from degan.utils.atomic import write_whole
+from peers.bus.door import Bus
 from peers.errors import PeersError
 
 # In the checkpoint of a mixture: the sites whose generators it has.
@@ -33,58 +36,69 @@ MEMBERS = "members"
 OFFER_AGAIN = "a site that has finished offers its result again by repeating its command"
 
 
-def fetch(settings: Experiment, worker: int, run: Path) -> None:
-    """Save the final model in a run folder, as that of worker 0.
+def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RESULT) -> None:
+    """Save the model on which the sites agree in the organiser's folder, as that of worker 0.
 
-    Args:
-        worker: the seat whose credentials are in `security.folder`.
+    The votes are those of the folder's `sites.json`, so the model belongs to the table beside it. A model that the
+    folder has already stays where the relay has none.
 
     Raises:
-        UsageError: the relay has no final model.
+        UsageError: neither has the model.
+        PeersError: the relay does not answer, or its models are damaged.
     """
 
     def learner_for(form: final_model.Form) -> Learner:
         return build.build(settings, form.sample_shape, form.classes, 0, torch.device("cpu"))
 
-    checkpoints, members = Checkpoints(run / "w0" / "checkpoints", keep=1), list[str]()
-    try:
-        with contextlib.closing(connect.open_briefly(settings, worker)) as bus:
-            if not sites.is_mixed_by_leader(settings):
-                found = final_model.rebuild(bus, settings, learner_for)
-            elif mixed := leaders_mixture.rebuild(bus, settings, learner_for, _warn):
-                found, members = (
-                    mixed[:2],
-                    [settings.seats[number] if settings.seats else str(number) for number in mixed[2]],
-                )
-            else:
-                found = None
-    except PeersError as error:
-        raise UsageError(str(error)) from None
+    study = sites.read(run) or sites.Study([])
+    votes, step = sites.vote(study.sites, board), sites.final_step(study.sites, settings, board)
+    checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
+    before = checkpoints.values(step) if step in checkpoints.steps() else None
 
-    before = (
-        checkpoints.values(settings.run.steps).get(MEMBERS, []) if settings.run.steps in checkpoints.steps() else []
+    if sites.is_mixed_by_leader(settings):
+        mixed = leaders_mixture.rebuild(bus, settings, learner_for, _warn)
+        members, earlier = mixed[2] if mixed else [], (before or {}).get(MEMBERS, [])
+        seats = provenance.seats_of(settings)
+        if lost := [site for site in earlier if site not in members and (site in seats or not mixed)]:
+            if set(members) - set(earlier):
+                _warn(f"the earlier mixture stays, because the relay no longer has {', '.join(lost)}; {OFFER_AGAIN}")
+            print(f"the mixture has the generators of {', '.join(earlier)}")
+        elif mixed:
+            _save(checkpoints, settings, step, mixed[0], mixed[1], {MEMBERS: members})
+            print(f"the mixture has the generators of {', '.join(members)}")
+        else:
+            raise _missing(settings, votes)
+    elif found := final_model.rebuild(bus, settings, learner_for, votes, board):
+        _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights})
+        if found.alone_steps:
+            _warn(f"one site has trained {found.alone_steps} of this model's {step} steps alone")
+    elif before is None:
+        raise _missing(settings, votes)
+
+
+def _missing(settings: Experiment, votes: Vote) -> UsageError:
+    kept = f"it keeps one for {settings.bus.keep_result_h:g} hours and until it restarts"
+    if votes.agreed is None or len(votes.seats) == 1:
+        return UsageError(f"the relay has no final model of these settings; {kept}; {OFFER_AGAIN}")
+    holders = " or ".join(votes.seats[votes.agreed])
+    return UsageError(f"the relay lacks the model on which most sites agree; ask {holders} to repeat its command")
+
+
+def _save(
+    checkpoints: Checkpoints,
+    settings: Experiment,
+    step: int,
+    learner: Learner,
+    form: final_model.Form,
+    more: dict[str, Any],
+) -> None:
+    values = {"sample_shape": list(form.sample_shape), "classes": form.classes, "is_taken": True, **more}
+    values["experiment"] = provenance.experiment_of(settings)
+    checkpoints.save(
+        Checkpoint(step, learner_state.model_tensors(learner), {}, values, degan.settings.agreed(settings))
     )
-    if lost := [site for site in before if site not in members]:
-        if set(members) - set(before):
-            _warn(f"the earlier mixture stays, because the relay no longer has {', '.join(lost)}; {OFFER_AGAIN}")
-        print(f"the mixture has the generators of {', '.join(before)}")
-        return
-    if found is None:
-        raise UsageError(
-            f"the relay has no final model of these settings; it keeps one for {settings.bus.keep_result_h:g} hours "
-            f"and until it restarts; {OFFER_AGAIN}"
-        )
-
-    learner, form = found
-    values = {"sample_shape": list(form.sample_shape), "classes": form.classes, "is_taken": True}
-    values |= {MEMBERS: members} if members else {}
-    tensors = learner_state.model_tensors(learner)
-    checkpoint = Checkpoint(settings.run.steps, tensors, {}, values, degan.settings.agreed(settings))
-    checkpoints.save(checkpoint)
     # Names that the study does not declare stay at the sites.
-    write_whole(run / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []}))
-    if members:
-        print(f"the mixture has the generators of {', '.join(members)}")
+    write_whole(checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []}))
     if learner.is_personal:
         _warn(f"{', '.join(settings.keep_local)} stayed at the sites (keep_local), and is untrained here")
 
@@ -101,7 +115,13 @@ def _run(argv: list[str]) -> int:
     parser.add_argument("--code")
     words = parser.parse_args(argv)
     user_code.use(words.code)
-    fetch(degan.settings.load(words.run, words.set, code=words.code), words.worker, words.run)
+    settings = degan.settings.load(words.run, words.set, code=words.code)
+    try:
+        # The worker is the seat whose credentials are in `security.folder`.
+        with contextlib.closing(connect.open_briefly(settings, words.worker)) as bus:
+            fetch(bus, settings, words.run)
+    except PeersError as error:
+        raise UsageError(str(error)) from None
     return 0
 
 

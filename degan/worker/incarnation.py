@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import degan.settings
@@ -105,7 +107,7 @@ class Incarnation:
 
         # Before the pid is written: a process that reads the pid may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
-        with home.held(self.folder, self.worker, self.console):
+        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup):
             mode, progress = None, Progress(self.console, settings)
             try:
                 mode = dispatch.build(self._context(setup, progress))
@@ -135,6 +137,17 @@ class Incarnation:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)
             return 0
+
+    @contextlib.contextmanager
+    def _reporting_failure(self, setup: Setup) -> Iterator[None]:
+        """A context in which the organiser of a study hears of an error that ends this site."""
+        try:
+            yield
+        except (Exception, SystemExit) as error:
+            # A site that was refused may not hold the seat, and one without the relay can tell nobody.
+            if self.signals.has_begun and not isinstance(error.__context__, SetupError):
+                site_report.leave(setup, self.out, None, self.console.warn)
+            raise
 
     def _set_up(self) -> tuple[Setup, Plan]:
         """The worker's data and networks, and the faults that it is to inject."""

@@ -8,27 +8,56 @@ from pathlib import Path
 
 import msgspec
 
-from degan.runtime import connect
-from degan.runtime.final_model import STUDY_MARK_S
-from degan.storage.runs import attendance, outgoing, verdict
-from degan.storage.runs.folder import METRICS
+from degan.runtime import connect, final_model
+from degan.storage.runs import attendance, outgoing, provenance, verdict
+from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import number
+from degan.storage.runs.records import number, whole
 from degan.storage.runs.sites import SiteReport
 from degan.worker.setup import Setup
+from peers.bus.door import Bus
 from peers.errors import PeersError
 
 
-def leave(setup: Setup, run: Path, step: int, warn: Callable[[str], None]) -> None:
-    """Leave the report, if this run sends one. The training is safe, so a failure is only a warning."""
+def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
+    """Leave the report, if this run sends one. The training is safe, so a failure is only a warning.
+
+    Args:
+        step: of the site's model; None where an error has ended the site.
+    """
     if not outgoing.is_sent(setup.settings, "report"):
         return
-    report = msgspec.json.encode(_report(setup, run, step))
     try:
         with contextlib.closing(connect.open_briefly(setup.settings, setup.worker, run / f"w{setup.worker}")) as bus:
-            bus.leave_report(report, STUDY_MARK_S)
+            send(bus, setup, run, step)
     except PeersError as error:
         warn(f"the leader of the study did not receive this site's report: {error}; the same command sends it again")
+
+
+def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
+    """As `leave`, on a bus. Raises PeersError."""
+    settings = setup.settings
+    marked = final_model.own_provenance(bus, settings)
+    if step is None:
+        if marked is not None:  # The report of a finished site stays true.
+            return
+        report = _failure(run / f"w{setup.worker}", settings.run.log_every)
+        models = {}
+    else:
+        report = _report(setup, run, step)
+        # The figures are those of the weights at hand, whatever the mark says.
+        has_model = marked is not None and final_model.BOARD in marked.models
+        models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
+
+    mine = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
+    bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=mine)), final_model.STUDY_MARK_S)
+
+
+def _failure(home: Path, log_every: int) -> SiteReport:
+    took_part = attendance.read(home, log_every).took_part
+    logged = [whole(line.get("step")) or 0 for line in read_lines(home / STATS)] if (home / STATS).is_file() else []
+    step = max([0, *logged, *(last for _, last in took_part)])
+    return SiteReport(step=step, took_part=attendance.size(took_part), has_failed=True)
 
 
 def _report(setup: Setup, run: Path, step: int) -> SiteReport:

@@ -33,7 +33,7 @@ def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_
         with contextlib.suppress(BusError):
             incarnations[peer] = bus.last(peer)
     givers = {peer: incarnation for peer, incarnation in sorted(incarnations.items()) if incarnation}
-    return final_model.take_from(bus, givers, fingerprint(_agreement(setup)), setup.learner, prepare)
+    return final_model.take_from(bus, setup.settings, givers, fingerprint(_agreement(setup)), setup.learner, prepare)
 
 
 def _agreement(setup: Setup) -> dict[str, Any]:

@@ -65,7 +65,7 @@ class Follower:
                 self._note(found)
 
     def _note(self, found: Mapping[str, Any]) -> None:
-        if all(one["state"] in ("finished", "gone", "missing") for one in found["workers"]):
+        if all(one["state"] in remote.AWAY for one in found["workers"]):
             self._holding.close()
         elif not lock.is_held(self.folder):
             self._holding.enter_context(lock.held(self.folder, lambda warning: None))

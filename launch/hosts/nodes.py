@@ -109,10 +109,15 @@ def users(run: str, nodes: Sequence[Node], place: tuple[str, int], passwords: Se
     may = " ".join(["resetkeys", "resetchannels", "-@all", *(f"+{command}" for command in commands)])
     lines = ["user default off resetpass resetkeys resetchannels -@all"]
     for worker, (node, password) in enumerate(zip(nodes, passwords, strict=True)):
-        own = f" %RW~degan:{run}:{worker}:*" if node.place == place else ""
+        keys = " ".join(key_rules(run, worker if node.place == place else None))
         digest = hashlib.sha256(password.encode()).hexdigest()
-        lines.append(f"user {user_of(worker)} on resetpass #{digest} {may}{own} %R~degan:{run}:*")
+        lines.append(f"user {user_of(worker)} on resetpass #{digest} {may} {keys}")
     return "\n".join(lines) + "\n"
+
+
+def key_rules(run: str, worker: int | None) -> list[str]:
+    """The ACL rules by which a user reads all keys of a run, and writes those of this worker, if any."""
+    return [*([] if worker is None else [f"%RW~degan:{run}:{worker}:*"]), f"%R~degan:{run}:*"]
 
 
 def plain_conf(port: int, password: str) -> str:

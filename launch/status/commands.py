@@ -20,7 +20,7 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.reports.text import duration
 from degan.settings.loading import FILE
-from degan.storage.runs import facts, state
+from degan.storage.runs import facts, sites, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_is_one
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
@@ -51,7 +51,7 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log) -> int:
         is_watched: print it again and again until the run is over.
 
     Raises:
-        UsageError: the target is neither, or its nodes cannot be asked.
+        UsageError: the target is neither, its nodes cannot be asked, or the relay of a study does not answer.
     """
     with _screen(is_watched and not as_json, log) as display:
         for look in _looks(target, is_watched):
@@ -89,11 +89,13 @@ def _looks(target: str, is_watched: bool) -> Iterator[Look]:
         for found in remote.looks(target, WATCH_S if is_watched else None):
             states = {one["state"] for one in found["workers"]}
             # Workers that are only missing have not come yet.
-            is_over = states != {"missing"} and states <= {"finished", "gone", "missing"}
+            is_over = states != {"missing"} and states <= remote.AWAY
             if settings.security.study is not None:
                 # The sites of a study come back, after days too.
-                is_over = is_over and "finished" in states
+                is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
             yield Look(remote_table.as_text(found, settings, WIDTH), found, is_over)
+            if not is_watched and remote.is_dark(found) and (settings.security.study or settings.seats):
+                raise UsageError(f"the relay does not answer: {found['workers'][0]['why']}")
 
 
 @contextlib.contextmanager

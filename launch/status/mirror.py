@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 import degan.settings
 from degan.errors import without_passwords
 from degan.settings import Experiment
-from degan.storage.runs import sites
+from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
 from degan.utils.atomic import write_whole
 from degan.utils.logs import LOG, dated
@@ -31,6 +34,10 @@ class Mirror:
         self._noted: dict[tuple[int, str], int] = {}
         folder.mkdir(parents=True, exist_ok=True)
         write_whole(folder / SETTINGS, without_passwords(degan.settings.dump(settings)))
+        if settings.security.study is not None:
+            # These files name a site by its number, which may be another site's by now.
+            for path in (folder / METRICS, *folder.glob(f"w[0-9]*/{STATS}")):
+                path.unlink(missing_ok=True)
         (folder / METRICS).touch()
 
     def note(self, look: Mapping[str, Any]) -> None:
@@ -45,19 +52,29 @@ class Mirror:
             if self._is_new(worker, "", one["stats"]):
                 _append(self.folder / f"w{worker}" / STATS, json.dumps(one["stats"]) + "\n")
             for name, line in one["metrics"].items():
-                if self._is_new(worker, name, line):
-                    _append(self.folder / METRICS, json.dumps(line) + "\n")
+                self._note_metric(worker, name, line)
 
     def _note_sites(self, look: Mapping[str, Any]) -> None:
         before = sites.read(self.folder)
-        # A relay that was set up afresh has lost the reports.
+        # A relay that was set up afresh has lost the reports, and a new seat overwrites those in its slot.
         known = {site.name: site for site in before.sites if site.report} if before else {}
+        found = remote.sites_of(look)
+        recalled = [site.name in known and site.state in ("missing", "no answer") for site in found]
         found = [
-            known[site.name] if site.name in known and site.state in ("missing", "no answer") else site
-            for site in remote.sites_of(look)
+            msgspec.structs.replace(known[site.name], worker=site.worker) if is_recalled else site
+            for site, is_recalled in zip(found, recalled, strict=True)
         ]
-        if (study := sites.Study(found, self._digests)) != before:
+        found = sites.compared(found, self._settings)
+        for site in itertools.compress(found, recalled):
+            for name, line in site.report.metrics.items() if site.report else ():
+                self._note_metric(site.worker, name, line | {"worker": site.worker})
+
+        if (study := sites.Study(found, self._digests, provenance.experiment_of(self._settings))) != before:
             sites.write(self.folder, study)
+
+    def _note_metric(self, worker: int, name: str, line: dict[str, Any]) -> None:
+        if self._is_new(worker, name, line):
+            _append(self.folder / METRICS, json.dumps(line) + "\n")
 
     def _is_new(self, worker: int, name: str, line: dict[str, Any]) -> bool:
         step = line.get("step")

@@ -5,17 +5,20 @@ A look has the run's name and steps, and for each worker
 | key | |
 | --- | --- |
 | state | missing, waiting, ready, joining, training, leaving, finished, gone, or no answer |
+| | in a study also failed, and the two states of `degan.storage.runs.sites.compared` |
 | step, behind | its newest known step, and how far the furthest worker is ahead |
 | seen_s | seconds since it renewed its lease, as its clock and ours have it; null where it has none |
 | redis_bytes, redis_limit_bytes | the memory of its Redis, and the most that this may take; 0 for no limit |
 | why | why its node shows nothing; else empty |
 | stats, metrics | its newest line of statistics, and its newest metrics by name |
 | site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` that it has left |
+| provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null where they have none |
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -26,11 +29,17 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings.credentials import access_of
 from degan.settings.peers_wording import in_degans_words
+from degan.storage.runs import provenance, sites
+from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.sites import Site, SiteReport, report_of
 from degan.utils.command_names import as_called
+from launch.status import seating
 from launch.study import study_folder
 from peers.bus.redis.visitor import Sight, Visitor
 from peers.errors import BusError, SetupError
+
+# The states of a worker that is not at its node.
+AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
@@ -109,35 +118,74 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
 
 def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[str, Any]:
     """One look, as the table above has it."""
-    steps = settings.run.steps
-    is_study, names = settings.security.study is not None, study_folder.sites_of(settings)
-    reports = [_report(settings, sight) for sight in sights]
-    reached = [_step(sight, report, steps if is_study else 0) for sight, report in zip(sights, reports, strict=True)]
-    workers = [
-        {
-            "worker": worker,
-            "state": _state(sight, reached[worker], steps),
-            "step": reached[worker],
-            "behind": max(reached) - reached[worker],
-            "seen_s": _seen_s(worker, sight),
-            "redis_bytes": sight.used_bytes,
-            "redis_limit_bytes": sight.limit_bytes,
-            "why": as_called(sight.why),
-            "stats": _part(sight, "stats"),
-            "metrics": _metrics(worker, sight, reports[worker]),
-            **({"site": names[worker], "report": msgspec.to_builtins(reports[worker])} if is_study else {}),
-        }
-        for worker, sight in enumerate(sights)
-    ]
+    steps, is_study = settings.run.steps, settings.security.study is not None
+    seated = seating.by_seat(settings, sights) if is_study else [seating.Seated(sight, None) for sight in sights]
+    names = provenance.seats_of(settings)
+    found = [_site(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
+    found = sites.compared(found, settings) if is_study else found
+
+    workers, furthest = [], max(site.step for site in found)
+    for site, (sight, _) in zip(found, seated, strict=True):
+        if site.state == sites.OTHER_SETTINGS:
+            sight = dataclasses.replace(sight, news={})
+        of_study = {"site": site.name, "report": site.report, "provenance": site.provenance} if is_study else {}
+        workers.append(
+            {
+                "worker": site.worker,
+                "state": site.state,
+                "step": site.step,
+                "behind": furthest - site.step,
+                "seen_s": _seen_s(site.worker, sight),
+                "redis_bytes": sight.used_bytes,
+                "redis_limit_bytes": sight.limit_bytes,
+                "why": as_called(sight.why),
+                "stats": _part(sight, "stats"),
+                "metrics": _metrics(site.worker, sight, site.report),
+                **msgspec.to_builtins(of_study),
+            }
+        )
     return {"run": settings.name, "steps": steps, "workers": workers}
 
 
 def sites_of(look: Mapping[str, Any]) -> list[Site]:
     """The sites in a look at a study."""
     return [
-        Site(one["worker"], one["site"], one["state"], one["step"], report_of(one["report"] or {}))
+        Site(
+            one["worker"],
+            one["site"],
+            one["state"],
+            one["step"],
+            report_of(one["report"] or {}),
+            provenance.from_plain(one["provenance"]),
+        )
         for one in look["workers"]
     ]
+
+
+def is_dark(look: Mapping[str, Any]) -> bool:
+    """Whether no node answers."""
+    return all(one["state"] == "no answer" for one in look["workers"])
+
+
+def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Sight, origin: Provenance | None) -> Site:
+    steps, report = settings.run.steps, _report(settings, sight)
+    logged = _part(sight, "stats").get("step")
+    step = max(logged if isinstance(logged, int) else 0, sight.lease.step if sight.lease else 0)
+
+    if sight.why:
+        state = "no answer"
+    elif sight.lease is not None:
+        state = sight.lease.phase
+    elif sight.mark and origin is not None:
+        model = origin.models.get(provenance.RESULT)
+        state, step = "finished", model.step if model else steps
+        report = None if report and report.has_failed else report
+    elif report and report.has_failed and report.step >= step:
+        state, step = "failed", report.step
+    else:
+        step = max(step, report.step if report else 0)
+        state = "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"
+    return Site(worker, name, state, step, report, origin)
 
 
 def _report(settings: degan.settings.Experiment, sight: Sight) -> SiteReport | None:
@@ -156,22 +204,6 @@ def _metrics(worker: int, sight: Sight, report: SiteReport | None) -> dict[str, 
 def _part(sight: Sight, name: str) -> dict[str, Any]:
     part = sight.news.get(name)
     return part if isinstance(part, dict) else {}
-
-
-def _step(sight: Sight, report: SiteReport | None, step_of_mark: int) -> int:
-    if sight.lease is None and report is None and sight.has_mark and step_of_mark:
-        return step_of_mark
-    logged = _part(sight, "stats").get("step")
-    steps = [logged if isinstance(logged, int) else 0, sight.lease.step if sight.lease else 0]
-    return max(*steps, report.step if report and not sight.lease else 0)
-
-
-def _state(sight: Sight, step: int, steps: int) -> str:
-    if sight.why:
-        return "no answer"
-    if sight.lease is not None:
-        return sight.lease.phase
-    return "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"
 
 
 def _seen_s(worker: int, sight: Sight) -> float | None:

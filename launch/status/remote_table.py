@@ -27,10 +27,10 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     rows = [Row(records.workers[number], look["steps"], records, one["state"]) for number, one in workers.items()]
     whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
     lines = [aligned(rows, _columns(workers), width), *whys]
-    is_dark = all(one["state"] == "no answer" for one in workers.values())
-    if is_dark and settings.seats and settings.security == Security():
+    if remote.is_dark(look) and settings.seats and settings.security == Security():
         lines.append("in a study the leader needs FILE.study beside the file, and a site names its run folder")
-    if settings.security.study is not None and any(one["metrics"] or one["report"] for one in workers.values()):
+    has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
+    if settings.security.study is not None and has_results:
         lines += ["", study_table.of(Study(remote.sites_of(look)), records, settings).markdown().rstrip()]
     return "\n".join(lines)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import hashlib
 import json
 import re
@@ -21,7 +22,7 @@ import msgspec
 from degan.errors import UsageError
 from degan.settings import parse
 from degan.settings.security import CA, STORED_STUDY
-from degan.storage.runs import initial_weights
+from degan.storage.runs import initial_weights, provenance
 from degan.storage.runs.environment import version_of
 from degan.utils import text_files as text
 from launch.study.study_code import Code
@@ -70,6 +71,14 @@ class Invitation(msgspec.Struct, frozen=True):
         except (UsageError, KeyError, TypeError):
             return False
 
+    @property
+    def inputs(self) -> str:
+        """The value of `security.inputs`."""
+        batch_size = None
+        with contextlib.suppress(UsageError, KeyError, TypeError):
+            batch_size = parse(self.settings)["data"]["batch_size"]
+        return inputs_digest(self.code, self.weights_sha256, batch_size)
+
     def text(self) -> str:
         """The file, for `read`."""
         packed = zlib.compress(json.dumps(msgspec.to_builtins(self)).encode(), 9)
@@ -79,6 +88,13 @@ class Invitation(msgspec.Struct, frozen=True):
         digests = [f"Code: {self.code.described()}"] if self.code else []
         digests += [f"Initial weights: sha256 {self.weights_sha256}"] if self.weights_sha256 else []
         return "\n".join([title, *digests, "", BEGIN, *textwrap.wrap(said, 76), END, ""])
+
+
+def inputs_digest(code: Code | None, weights: str, batch_size: int | None) -> str:
+    """A digest of what decides a study's result, and is not among the settings that all sites compare."""
+    return provenance.digest_of(
+        [list(code.digests.values()) if code else [], code.names if code else "", weights, batch_size]
+    )
 
 
 def stored_identity(ca: str) -> str:
@@ -129,8 +145,13 @@ def read(path: Path) -> Invitation:
 
 def study_of(settings: Path) -> str | None:
     """The identity of the study in a site's experiment file; None where it names none, or cannot be read."""
+    return stored_setting(settings, "security", "study")
+
+
+def stored_setting(settings: Path, block: str, key: str) -> str | None:
+    """One value of an experiment file, which need not be loaded for that; None as for `study_of`."""
     try:
-        return str(parse(text.read(settings, str(settings), MOST_BYTES))["security"]["study"] or "") or None
+        return str(parse(text.read(settings, str(settings), MOST_BYTES))[block][key] or "") or None
     except (UsageError, KeyError, TypeError):
         return None
 

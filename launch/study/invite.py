@@ -10,6 +10,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import initial_weights
+from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
@@ -20,15 +21,13 @@ from launch.study.study_folder import (
     IDENTITY,
     KEEPERS,
     MARKS,
-    WEIGHTS,
     authority_of,
     folder_of,
+    inputs_of,
     load,
     read_passwords,
     save,
-    sites_of,
-    store_code,
-    stored_code,
+    store_inputs,
     tell_relay,
     using,
     warn_of_dealt_data,
@@ -67,14 +66,14 @@ def invite(
     if not 1 <= days <= DAYS:
         raise UsageError(f"--days {days}: expected 1 to {DAYS}")
     folder = folder_of(file, study)
-    custom = Code.of(code) if code else stored_code(folder)
+    custom = Code.of(code) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     weights = _weights_to_send(experiment.init_from) if experiment.init_from else ""
     worker = _seat(experiment, site)
     passwords = read_passwords(folder, file)
     if has_new_key:
         passwords = _without_sites(passwords)
-    password = passwords.setdefault(sites_of(experiment)[worker], new_password())
+    password = passwords.setdefault(seats_of(experiment)[worker], new_password())
 
     with using(folder):
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
@@ -107,14 +106,8 @@ def invite(
         raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
 
     warn_of_dealt_data(experiment, log)
-    users = save(experiment, folder, passwords, log)
-    store_code(folder, custom, log)
-    with using(folder):
-        if (folder / WEIGHTS).exists() and (folder / WEIGHTS).read_text() != weights:
-            log.log(
-                "the initial weights have changed: sites with different ones refuse each other, so invite all again"
-            )
-        write_whole(folder / WEIGHTS, weights)
+    store_inputs(folder, experiment.name, custom, weights, log)
+    users = save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
     if has_new_key:
         _save_key(folder, run_key, log)
     try:
@@ -137,15 +130,15 @@ def withdraw(file: str, site: str, study: str | None, log: Log, has_new_key: boo
         UsageError: there is no such site, or the relay does not answer.
     """
     folder = folder_of(file, study)
-    experiment = load(file, stored_code(folder))
+    experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
     # A site that has been taken off the list of seats is still known by its password.
     is_known = site in passwords and site not in (KEEPERS, MARKS)
-    passwords.pop(site if is_known else sites_of(experiment)[_seat(experiment, site)], None)
+    passwords.pop(site if is_known else seats_of(experiment)[_seat(experiment, site)], None)
     if has_new_key:
         passwords = _without_sites(passwords)
 
-    users = save(experiment, folder, passwords, log)
+    users = save(experiment, folder, passwords, log, is_withdrawal=True)
     if has_new_key:
         _save_key(folder, secrets.token_hex(32), log)
     tell_relay(experiment, folder, passwords, users)

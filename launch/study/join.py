@@ -13,10 +13,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import msgspec
+
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option
 from degan.settings.loading import FILE
+from degan.settings.schema.bus import Bus
 from degan.storage.runs import events, next_command
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import disclosure
@@ -32,6 +35,8 @@ from launch.study import check, invitation, study_code
 
 # Signals within this time are one request that has come on several ways.
 SAME_REQUEST_S = 1.0
+# The values of `bus.on_isolation`, by how long a site trains alone with them.
+ALONE = ("wait", "stop", "go_on")
 
 
 def run(
@@ -70,6 +75,7 @@ def run(
         given = [
             f"security.folder={secrets}",
             f"security.study={invited.study_identity}",
+            f"security.inputs={json.dumps(invited.inputs)}",
             "run.record=true",
             *(["run.baseline=true"] if invited.collects_verdicts else []),
             *([_override("data.root", str(Path(root).expanduser().absolute()))] if root else []),
@@ -85,8 +91,11 @@ def run(
             raise UsageError(cause) from None
         if experiment.run.share_verdict and not invited.collects_verdicts:
             raise UsageError("run.share_verdict: this study does not collect verdicts; leave it out")
-        changed = _changed(experiment, settings, given, code) if own else []
+        as_invited = _as_invited(settings, given, code) if own else None
+        changed = _changed(experiment, as_invited) if as_invited else []
+        _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
+        _check_inputs(folder, invited, experiment, log)
         data = experiment.data
         if not (root or unread) and data.name == "folder" and not expand(data.folder or "", "data.root").exists():
             raise UsageError(f"there is no folder {data.root}; add --root DIR, the folder with this site's images")
@@ -106,6 +115,8 @@ def run(
         if unread:
             raise UsageError(unread)
 
+        if changed:
+            log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
         _keep_seat(folder, invited, code)
         code_of_worker = _wait(
             [*command, "--resume", "latest"], invited.until, changed, tend=lambda: _restore(Path(secrets), files)
@@ -181,13 +192,55 @@ def _override(key: str, value: object) -> str:
     return f"{key}={json.dumps(value, ensure_ascii=False)}"
 
 
-def _changed(experiment: Experiment, settings: Path, given: Sequence[str], code: str | None) -> list[str]:
-    """The settings on which all sites must agree, and in which this one departs from its invitation."""
+def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
+    """The experiment without the site's own settings; None where it is incomplete without them."""
     try:
-        invited = degan.settings.between_workers(degan.settings.load(settings, given, code=code))
+        return degan.settings.load(settings, given, code=code)
     except UsageError:
-        return []
+        return None
+
+
+def _changed(experiment: Experiment, as_invited: Experiment) -> list[str]:
+    """The settings on which all sites must agree, and in which this one departs from its invitation."""
+    invited = degan.settings.between_workers(as_invited)
     return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
+
+
+def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) -> None:
+    """Refuse settings with which one site could use up the study's steps, or pass for another study.
+
+    Raises:
+        UsageError: names the setting.
+    """
+    if (experiment.security.study, experiment.security.inputs) != (invited.study_identity, invited.inputs):
+        raise UsageError("security: the invitation decides security.study and security.inputs; leave them out")
+
+    # The invitation counts, also where its settings are incomplete without the site's.
+    theirs = msgspec.convert(degan.settings.parse(invited.settings).get("bus", {}), Bus)
+    mine, workers = experiment.bus, experiment.workers
+    if (theirs.begin_with or workers) == 1:
+        return
+    if mine.begin_with == 1:
+        key, value = "begin_with", str(theirs.begin_with or workers)
+    elif ALONE.index(mine.on_isolation) > ALONE.index(theirs.on_isolation):
+        key, value = "on_isolation", theirs.on_isolation
+    else:
+        return
+    raise UsageError(
+        f"bus.{key}: the study has {value}, so that no site trains its model alone; leave it out, or ask the leader "
+        "to change it for all sites"
+    )
+
+
+def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:
+    """A checkpoint names neither its code nor its initial weights. Raises UsageError: a result of other ones."""
+    steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
+    if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
+        return
+    other = "other code, initial weights or batch size than this invitation's"
+    if max(steps) >= experiment.run.steps:
+        raise UsageError(f"{folder} holds the result of {other}; choose another --out")
+    log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; another --out begins again")
 
 
 def _restore(folder: Path, files: Mapping[str, str]) -> None:

@@ -20,12 +20,12 @@ from launch.study.study_code import Code
 from launch.study.study_folder import (
     RELAY,
     folder_of,
+    inputs_of,
     load,
     make,
     read_passwords,
     save,
-    store_code,
-    stored_code,
+    store_inputs,
     warn_of_dealt_data,
 )
 
@@ -58,7 +58,7 @@ def relay(
     if (Path(file) / RELAY / nodes.CONF).is_file():
         raise UsageError(f"{file} is the folder of a study; name the study's file, or {Path(file) / RELAY}")
     folder = folder_of(file, out)
-    custom = Code.of(code) if code else stored_code(folder)
+    custom = Code.of(code) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     if not (folder / RELAY / nodes.CONF).is_file():
         make(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
@@ -66,8 +66,9 @@ def relay(
         if experiment.bus.begin_with is None:
             log.log("all sites must be there at the start; with bus.begin_with: N the study begins with N of them")
     warn_of_dealt_data(experiment, log)
-    save(experiment, folder, read_passwords(folder, file), log)
-    store_code(folder, custom, log)
+    passwords = read_passwords(folder, file)
+    store_inputs(folder, experiment.name, custom, None, log)
+    save(experiment, folder, passwords, log)
     site = experiment.seats[0] if experiment.seats else "0"
     log.log(f"invite a site with: python -m launch invite {file} --site {site}")
     return _serve(folder / RELAY, memory, port, log)

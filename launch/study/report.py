@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 import tempfile
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from degan.errors import UsageError
 from degan.reports import study_table
@@ -12,7 +14,7 @@ from degan.reports.run_page import write_report
 from degan.settings import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import outgoing, sites
+from degan.storage.runs import outgoing, provenance, sites
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils import console
 from degan.utils.logs import Log
@@ -20,14 +22,15 @@ from degan.utils.paths import run_folder
 from launch import processes
 from launch.status import remote
 from launch.status.mirror import Mirror
-from launch.study import invitation, study_folder
+from launch.study import earlier, invitation, study_folder
 
 
 def write(file: str, out: str | None, log: Log) -> int:
     """Write or update the folder from what the sites have left at the relay; returns the exit code.
 
     Raises:
-        UsageError: the file is of no study that is led here, the relay does not answer, or `out` holds something else.
+        UsageError: the file is of no study that is led here, the relay does not answer, `out` holds something else,
+            or the sites disagree on the final model.
     """
     study = study_folder.folder_of(file, None)
     settings = study_folder.as_leader(file)
@@ -41,31 +44,74 @@ def write(file: str, out: str | None, log: Log) -> int:
         raise UsageError(f"{folder} holds something other than the report of this study; choose another --out")
 
     (look,) = remote.looks(file)
-    if all(one["state"] == "no answer" for one in look["workers"]):
+    if remote.is_dark(look):
         raise UsageError(f"the relay does not answer: {look['workers'][0]['why']}")
-    Mirror(folder, settings, study_folder.digests(study)).note(look)
+    digests = study_folder.digests(study_folder.inputs_of(study, file))
+    return update(folder, settings, digests, look, lambda: _fetch_model(file, settings, folder), log)
 
-    is_finished = any(one["state"] == "finished" for one in look["workers"])
-    model = folder / "w0" / "checkpoints" / f"{settings.run.steps:06d}"
-    is_mixed = sites.is_mixed_by_leader(settings)
-    has_model = is_mixed or outgoing.is_sent(settings, "final")
-    is_expected = is_finished and has_model
-    # A mixture grows with each site that finishes.
-    if is_expected and (is_mixed or not model.exists()):
-        _fetch_model(file, settings, folder)
+
+def update(
+    folder: Path,
+    settings: Experiment,
+    digests: Mapping[str, str],
+    look: Mapping[str, Any],
+    fetch_model: Callable[[], object],
+    log: Log,
+) -> int:
+    """Bring the folder up to date with a look at the relay; returns the exit code.
+
+    Afterwards the folder has no figure and no model of another experiment, and no model that the sites do not agree on.
+
+    Args:
+        digests: as of `degan.storage.runs.sites.Study`.
+        fetch_model: as `degan.worker.fetch_result.fetch`; it prints why, if it fails.
+    """
+    if earlier.holds_another_experiment(folder, settings, digests):
+        log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
+    Mirror(folder, settings, digests).note(look)
+    found = (sites.read(folder) or sites.Study([])).sites
+    votes = sites.vote(found)
+
+    model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
+    for stored in earlier.models_in(folder):
+        weights = _weights_of(stored)
+        if votes.seats and (stored != model or weights and not votes.accepts(settings, weights)):
+            log.log(
+                f"the sites no longer agree on the model so far; it is in {earlier.put_model_aside(folder, stored)}"
+            )
+
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
+    has_model = sites.is_mixed_by_leader(settings) or outgoing.is_sent(settings, "final")
+    is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
+    # Without a majority the choice may change with each site that finishes, and a mixture grows.
+    is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
+    if is_finished and has_model and not is_disputed and not is_settled:
+        fetch_model()
 
     page = write_report(folder)
     run = read_run(folder)
     assert run.study is not None, "the mirror has written it"
     log.show(study_table.of(run.study, run, settings).markdown())
     log.show(f"report: {page}, and its table as {', '.join(study_table.FILES)}")
+    if is_disputed:
+        raise UsageError(
+            f"the sites' final models differ, and none has a majority ({votes}); a site whose model is wrong moves "
+            "its last checkpoint away and repeats its command, or you take it off peers.seats"
+        )
+    if provenance.has_one_model(settings) and len(votes.seats) > 1:
+        log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")
     if model.exists():
         log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
     elif not has_model:
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")
     elif not is_finished:
         log.show("no site has finished yet; afterwards this command fetches the final model too")
-    return console.FIX if is_expected and not model.exists() else 0
+    return console.FIX if is_finished and has_model and not model.exists() else 0
+
+
+def _weights_of(model: Path) -> str:
+    """The digest of a fetched model; "" for a mixture, and for a model that degan 0.2.0 has fetched."""
+    return str(earlier.manifest_of(model).get("values", {}).get(sites.WEIGHTS, ""))
 
 
 def _why_no_model(settings: Experiment) -> str:
@@ -84,6 +130,6 @@ def _fetch_model(file: str, settings: Experiment, folder: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
         worker = study_folder.lend_seat(file, settings, Path(secrets))
         words = [str(folder), str(worker), "--set", f"security.folder={secrets}"]
-        if (code := study_folder.stored_code(study)) is not None:
+        if (code := study_folder.inputs_of(study, file).code) is not None:
             words += ["--code", code.unpack(folder, "code")]
         processes.start([sys.executable, "-m", "degan.worker.fetch_result", *words], None, None).wait()

@@ -6,6 +6,7 @@
 | ca.crt, ca.key, run.key | make and read invitations; who has run.key reads what the sites send |
 | passwords.json | of each site by its name, and of the keeper, who lets sites in and out |
 | code.json, weights.sha256 | the code and the digest of the initial weights, as the newest invitation has them |
+| inputs.json | the same for each `name` under which sites were invited |
 | identity | tells this study from another of the same name; a study of an earlier version has none |
 
 The relay has no run key, so whoever owns its machine sees sizes, numbers and leases.
@@ -20,7 +21,7 @@ import json
 import re
 import secrets
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,8 @@ from degan.settings import Experiment
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, user_of
+from degan.storage.runs.provenance import seats_of
+from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts import nodes
@@ -40,7 +43,7 @@ from launch.hosts.certificates import LOCAL, Authority, is_local, serves
 from launch.hosts.nodes import CA_KEY, Node, new_password
 from launch.local import servers
 from launch.study import finish_marks
-from launch.study.invitation import stored_identity
+from launch.study.invitation import MOST_BYTES, inputs_digest, stored_identity
 from launch.study.study_code import Code
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.complaints import cause_of
@@ -48,7 +51,7 @@ from peers.bus.redis.tls import Access
 from peers.errors import SetupError
 
 PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
-CODE, WEIGHTS = "code.json", "weights.sha256"
+CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 KEEPER = "keeper"
 # The names of its password and of that of `launch.study.finish_marks`, which no seat can have.
 KEEPERS, MARKS = "(keeper)", "(marks)"
@@ -62,29 +65,65 @@ def folder_of(file: str, out: str | None) -> Path:
     return Path(out) if out else Path(file).with_suffix(".study")
 
 
-def stored_code(folder: Path) -> Code | None:
-    """The code that an earlier command has named. Raises UsageError: its file is damaged."""
-    with using(folder):
-        return msgspec.json.decode((folder / CODE).read_bytes(), type=Code) if (folder / CODE).exists() else None
+class Inputs(msgspec.Struct, frozen=True):
+    """What an experiment has beside its settings: its code, and the SHA-256 of its initial weights."""
+
+    code: Code | None = None
+    weights: str = ""
 
 
-def store_code(folder: Path, code: Code | None, log: Log) -> None:
-    """Keep the code for all later commands. Raises UsageError."""
-    before = stored_code(folder)
-    if code is None or code == before:
-        return
+def inputs_of(folder: Path, file: str) -> Inputs:
+    """What earlier commands have named for the experiment of a file; for a new name, the newest of all.
+
+    Raises:
+        UsageError: a file of the folder is damaged.
+    """
+    name = None
+    # `load` reports what is wrong with the file.
+    with contextlib.suppress(UsageError, KeyError, TypeError):
+        name = str(degan.settings.parse(text_files.read(Path(file), file, MOST_BYTES))["name"])
+    return _inputs_by_name(folder).get(name or "") or _newest_inputs(folder)
+
+
+def _newest_inputs(folder: Path) -> Inputs:
     with using(folder):
-        write_whole(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
-    if before is not None:
+        code = msgspec.json.decode((folder / CODE).read_bytes(), type=Code) if (folder / CODE).exists() else None
+        return Inputs(code, (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else "")
+
+
+def _inputs_by_name(folder: Path) -> dict[str, Inputs]:
+    """All names that the relay serves. A folder of an earlier version has its one name in the relay's users."""
+    with using(folder):
+        if (folder / INPUTS).exists():
+            return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, Inputs])
+        users = folder / RELAY / nodes.USERS
+        names = re.findall(r"%R~degan:([^:\s]+):\*", users.read_text()) if users.exists() else []
+    return dict.fromkeys(names, _newest_inputs(folder))
+
+
+def store_inputs(folder: Path, name: str, code: Code | None, weights: str | None, log: Log) -> None:
+    """Keep an experiment's inputs for all later commands; the weights stay where they are None. Raises UsageError."""
+    by_name = _inputs_by_name(folder)
+    before = by_name.get(name)
+    known = before or _newest_inputs(folder)
+    inputs = Inputs(code, known.weights if weights is None else weights)
+    if before is not None and before.code not in (None, code):
         log.log("the code has changed: sites with different code refuse each other, so invite all sites again")
+    if before is not None and (folder / WEIGHTS).exists() and before.weights != inputs.weights:
+        log.log("the initial weights have changed: sites with different ones refuse each other, so invite all again")
 
-
-def digests(folder: Path) -> dict[str, str]:
-    """The SHA-256 of each file of the code, and of the initial weights. Raises UsageError."""
-    code = stored_code(folder)
     with using(folder):
-        weights = (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else ""
-    return (code.digests if code else {}) | ({"the initial weights": weights} if weights else {})
+        write_whole(folder / INPUTS, msgspec.json.encode(by_name | {name: inputs}), mode=PRIVATE)
+        if code is not None:
+            write_whole(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
+        if weights is not None:
+            write_whole(folder / WEIGHTS, weights)
+
+
+def digests(inputs: Inputs) -> dict[str, str]:
+    """The SHA-256 of each file of the code, and of the initial weights."""
+    of_code = inputs.code.digests if inputs.code else {}
+    return of_code | ({"the initial weights": inputs.weights} if inputs.weights else {})
 
 
 def as_leader(file: str) -> Experiment | None:
@@ -95,7 +134,10 @@ def as_leader(file: str) -> Experiment | None:
     with using(folder):
         has_one = (folder / IDENTITY).exists()
         identity = (folder / IDENTITY).read_text().strip() if has_one else stored_identity((folder / CA).read_text())
-    return degan.settings.changed(load(file, stored_code(folder)), security={"study": identity})
+    inputs = inputs_of(folder, file)
+    experiment = load(file, inputs.code)
+    digest = inputs_digest(inputs.code, inputs.weights, experiment.data.batch_size)
+    return degan.settings.changed(experiment, security={"study": identity, "inputs": digest})
 
 
 def load(file: str, code: Code | None) -> Experiment:
@@ -125,7 +167,7 @@ def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
 def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
     node, authority = nodes.nodes_of(experiment)[0], Authority(f"degan {experiment.name}", DAYS, now)
     certificate, key = authority.issue(RELAY, [node.host, *LOCAL])
-    passwords = {name: new_password() for name in (KEEPERS, *sites_of(experiment))}
+    passwords = {name: new_password() for name in (KEEPERS, *seats_of(experiment))}
     of_study: dict[str, str | bytes] = {
         CA: authority.certificate,
         CA_KEY: authority.key,
@@ -195,9 +237,9 @@ def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
     passwords = read_passwords(folder, file)
     with using(folder):
         run_key = bytes.fromhex((folder / RUN_KEY).read_text())
-    if passwords.keys().isdisjoint(sites_of(experiment)):
+    if passwords.keys().isdisjoint(seats_of(experiment)):
         raise UsageError(NOBODY_IS_IN)
-    seats = enumerate(sites_of(experiment))
+    seats = enumerate(seats_of(experiment))
     return [(_access(folder, user_of(worker), passwords[site]), run_key) for worker, site in seats if site in passwords]
 
 
@@ -209,7 +251,7 @@ def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
     """
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
-    for worker, site in enumerate(sites_of(experiment)):
+    for worker, site in enumerate(seats_of(experiment)):
         if site in passwords:
             with using(folder):
                 paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
@@ -226,18 +268,16 @@ def _access(folder: Path, user: str, password: str) -> Access:
     return Access(user, password, ca, certificate, key, is_for_relay=True)
 
 
-def sites_of(experiment: Experiment) -> list[str]:
-    """The name of each seat; its number where the seats have no names."""
-    return experiment.seats or [str(worker) for worker in range(experiment.workers)]
-
-
-def save(experiment: Experiment, folder: Path, passwords: dict[str, str], log: Log) -> dict[str, list[str]]:
+def save(
+    experiment: Experiment, folder: Path, passwords: dict[str, str], log: Log, is_withdrawal: bool = False
+) -> dict[str, list[str]]:
     """Bring the folder up to date with the experiment's address and seats; returns the rules of each user.
 
     Args:
         passwords: by site; those of sites without a seat are dropped, so that their invitations stay void.
+        is_withdrawal: whether the user has asked to lock sites out.
     """
-    places, sites = nodes.nodes_of(experiment), sites_of(experiment)
+    places, sites = nodes.nodes_of(experiment), seats_of(experiment)
     for site in sorted(passwords.keys() - {KEEPERS, MARKS, *sites}):
         del passwords[site]
         log.log(f"{site} has no seat any more; its invitation is void")
@@ -245,9 +285,17 @@ def save(experiment: Experiment, folder: Path, passwords: dict[str, str], log: L
 
     lines = nodes.users(experiment.name, places, places[0].place, [passwords.get(site, "") for site in sites])
     users = {user: rules for _, user, *rules in map(str.split, lines.splitlines())}
+    others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
     for worker, site in enumerate(sites):
+        # The sites keep their rights in the experiments of other names.
+        users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
         if site not in passwords:
             del users[user_of(worker)]
+    if others and not is_withdrawal and (moved := _unseated(folder, users)):
+        log.warn(
+            f"warning: {experiment.name} shares its seats with {', '.join(others)}, and has other ones; this locks "
+            f"{moved} out there; to run both, give each its own relay"
+        )
     users[KEEPER] = ["on", "resetpass", _digest(passwords[KEEPERS]), "-@all", "+ping", "+acl", "+client"]
     users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]
 
@@ -259,6 +307,16 @@ def save(experiment: Experiment, folder: Path, passwords: dict[str, str], log: L
         write_whole(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
         write_whole(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
+
+
+def _unseated(folder: Path, users: Mapping[str, list[str]]) -> str:
+    """The sites that are let in so far, and whose invitations these users would void."""
+    with using(folder):
+        passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
+        lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
+    sites = {_digest(password): site for site, password in passwords.items() if site not in (KEEPERS, MARKS)}
+    held = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
+    return ", ".join(sites[digest] for user, digest in held if digest not in users.get(user, ()))
 
 
 def _digest(password: str) -> str:

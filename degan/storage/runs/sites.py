@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import statistics
+from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import provenance
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.verdict import Count, Verdict
 from degan.utils.atomic import write_whole
 
 FILE = "sites.json"
+# Among the values of the final model's checkpoint: the digest of its weights.
+WEIGHTS = "weights"
+# The states of a site whose figures are not those of this experiment's result.
+OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
 
 
 class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a site leaves at the relay when it finishes or stops.
+    """What a site leaves at the relay when it finishes, stops or fails.
 
     Attributes:
         step: of its model.
@@ -24,6 +33,8 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         samples: of its training; None where the mode does not send this number.
         metrics: its newest line of metrics.jsonl for each metric that is one number.
         verdict: without the rows of the classes; None unless the study has `run.share_verdict`.
+        provenance: None in a report of degan 0.2.0.
+        has_failed: whether an error has ended the site. Its text stays there, because it may quote the data.
     """
 
     step: Count
@@ -31,16 +42,19 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     samples: Count | None = None
     metrics: dict[str, dict[str, Any]] = {}
     verdict: Verdict | None = None
+    provenance: Provenance | None = None
+    has_failed: bool = False
 
 
 class Site(msgspec.Struct, frozen=True):
-    """One seat; `state` is that of `launch.status.remote`."""
+    """One seat; `state` is that of `launch.status.remote`, and `provenance` that of its newest record."""
 
     worker: Count
     name: str
     state: str
     step: Count
     report: SiteReport | None = None
+    provenance: Provenance | None = None
 
 
 class Study(msgspec.Struct, frozen=True):
@@ -48,10 +62,55 @@ class Study(msgspec.Struct, frozen=True):
 
     Attributes:
         digests: the SHA-256 of each file of the study's code, and of its initial weights.
+        experiment: as of `Provenance`; "" in a folder of degan 0.2.0.
     """
 
     sites: list[Site]
     digests: dict[str, str] = {}
+    experiment: str = ""
+
+
+def vote(found: Sequence[Site], board: str = provenance.RESULT) -> Vote:
+    """What the sites that have finished this experiment say about the model of a board."""
+    finished = [site for site in found if site.state != OTHER_SETTINGS]
+    return provenance.agreed_model([site.provenance for site in finished if site.provenance], board)
+
+
+def final_step(found: Sequence[Site], settings: Experiment, board: str = provenance.RESULT) -> int:
+    """The step of the model on a board, which most sites name."""
+    votes = vote(found, board)
+    named = [votes.agreed] if votes.agreed else [model for model, seats in votes.seats.items() for _ in seats]
+    return statistics.mode(model.step for model, _ in named) if named else settings.run.steps
+
+
+def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
+    """The sites, where one of another experiment has no figures, and one with another model has that state."""
+    known = {site.name: site.provenance for site in found if site.provenance}
+    foreign = known.keys() - provenance.current(settings, known).keys()
+    found = [
+        Site(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance) if site.name in foreign else site
+        for site in found
+    ]
+    votes = vote(found)
+    classes = Counter(one.classes for seat, one in known.items() if seat not in foreign and one.classes)
+
+    def agrees(site: Site) -> bool:
+        if site.provenance is None:
+            return True
+        if site.provenance.classes and 2 * classes[site.provenance.classes] <= classes.total():
+            return False
+        model = site.provenance.models.get(provenance.RESULT)
+        reported = site.report.provenance.models if site.report and site.report.provenance else {}
+        if model is not None and reported.get(provenance.RESULT, model) != model:
+            return False
+        return model is None or not provenance.has_one_model(settings) or votes.accepts(settings, model.weights)
+
+    return [
+        msgspec.structs.replace(site, state="finished" if agrees(site) else OTHER_MODEL)
+        if site.state in ("finished", OTHER_MODEL)
+        else site
+        for site in found
+    ]
 
 
 def is_mixed_by_leader(settings: Experiment) -> bool:

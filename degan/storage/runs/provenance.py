@@ -1,0 +1,234 @@
+"""What a result belongs to: the experiment, the seat, the class names and the weights.
+
+A relay has one slot for each worker number, and outlives a change of the settings or the seats. So all that a site
+leaves there (its mark, its report, its newest metrics) carries a `Provenance`, and no reader trusts a slot's number:
+
+    slots -> `by_seat` -> `current` -> `agreed_model`
+
+The mark of degan 0.2.0 has only the fingerprint of the settings. Where that fits, it counts for the seat of its slot,
+and has no vote on the weights.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import msgpack
+import msgspec
+
+import degan.settings
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import InRounds
+from degan.storage.runs.verdict import Count
+
+# The board of the final model.
+RESULT = "result"
+# These may change without making an earlier result that of another experiment.
+FREE = (
+    *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
+    *("run.checkpoint_every", "run.keep_checkpoints", "run.snapshot_every"),
+)
+OF_CLASSES = "data (classes"
+FINGERPRINT_BYTES = 8
+NOTHING: Mapping[str, Any] = MappingProxyType({})
+
+
+class Model(msgspec.Struct, frozen=True):
+    """A model by its step and the digest of its weights."""
+
+    step: Count
+    weights: str
+
+
+class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one site's result belongs to.
+
+    Attributes:
+        experiment: the digest of the settings that decide the result, with the code and the initial weights.
+        terms: the digest of all agreed settings and of the list of seats.
+        seat: its name; its number where the seats have no names.
+        classes: the digest of the class names; "" where it is unknown.
+        models: by board, the models with which the site has finished.
+        is_taken: whether it has these from another site.
+    """
+
+    experiment: str
+    terms: str
+    seat: str
+    classes: str = ""
+    models: dict[str, Model] = {}
+    is_taken: bool = False
+
+
+class Mark(NamedTuple):
+    """The mark of a finished worker.
+
+    Attributes:
+        incarnation: which has left it, and the worker's boards.
+        provenance: None for a mark of degan 0.2.0 that has other settings or seats.
+        fits: whether a worker with our settings has left it, and could have trained with us.
+    """
+
+    incarnation: str
+    provenance: Provenance | None
+    fits: bool
+
+
+def seats_of(settings: Experiment) -> list[str]:
+    """The name of each seat; its number where the seats have no names."""
+    return settings.seats or [str(worker) for worker in range(settings.workers)]
+
+
+def experiment_of(settings: Experiment) -> str:
+    """The digest of `Provenance.experiment`."""
+    decisive = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
+    return digest_of([decisive, settings.security.inputs])
+
+
+def digest_of(plain: Any) -> str:
+    """A short digest of plain values."""
+    return hashlib.sha256(json.dumps(plain, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def of(
+    settings: Experiment,
+    worker: int,
+    facts: Mapping[str, Any] = NOTHING,
+    models: Mapping[str, Model] = NOTHING,
+    is_taken: bool = False,
+) -> Provenance:
+    """The provenance of a worker's results.
+
+    Args:
+        facts: those that all workers agree on, among them the class names.
+    """
+    seats = seats_of(settings)
+    terms = digest_of([degan.settings.between_workers(settings), seats])
+    classes = {name: fact for name, fact in facts.items() if name.startswith(OF_CLASSES)}
+    return Provenance(
+        experiment_of(settings), terms, seats[worker], digest_of(classes) if classes else "", dict(models), is_taken
+    )
+
+
+def from_plain(plain: object) -> Provenance | None:
+    """A provenance as another machine has written it; None where it is missing or malformed."""
+    try:
+        return msgspec.convert(plain, Provenance)
+    except msgspec.ValidationError:
+        return None
+
+
+# --- at the relay ---------------------------------------------------------------------------------------
+
+
+def as_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
+    """The content of a mark."""
+    fingerprint = _fingerprint(degan.settings.between_workers(settings))
+    return b"%b%b\n%b" % (fingerprint, incarnation.encode(), msgspec.json.encode(provenance))
+
+
+def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Mark]:
+    """The inverse of `as_mark`, by slot; a malformed mark is left out."""
+    if not notes:
+        return {}
+
+    # The marks of stored studies include the batch size.
+    ours = _fingerprint(degan.settings.between_workers(settings)), _fingerprint(degan.settings.agreed(settings))
+    mine, seats, marks = of(settings, 0), seats_of(settings), {}
+    for slot, note in sorted(notes.items()):
+        incarnation, _, text = note[FINGERPRINT_BYTES:].partition(b"\n")
+        fits = note.startswith(ours)
+        found = msgspec.structs.replace(mine, seat=seats[slot]) if fits else None
+        if text:
+            try:
+                found = msgspec.json.decode(text, type=Provenance)
+            except (msgspec.DecodeError, ValueError):
+                continue
+            fits = fits and found.experiment == mine.experiment
+        marks[slot] = Mark(incarnation.decode(errors="replace"), found, fits)
+    return marks
+
+
+def _fingerprint(agreed: Mapping[str, Any]) -> bytes:
+    return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=FINGERPRINT_BYTES).digest()
+
+
+def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
+    """A site's newest statistics and metrics, with what they belong to."""
+    origin = {"provenance": msgspec.to_builtins(provenance), "incarnation": incarnation}
+    return json.dumps(json.loads(news) | origin).encode()
+
+
+# --- side by side ---------------------------------------------------------------------------------------
+
+
+def by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, int]:
+    """The slot in which each of today's seats has left its record, in the order of the seats.
+
+    A seat's present slot comes first. So a site has one vote at most, and cannot take that of a site that has spoken.
+    """
+    slots: dict[str, int] = {}
+    for number, seat in enumerate(seats_of(settings)):
+        if own := [slot for slot, one in found.items() if one.seat == seat]:
+            slots[seat] = number if number in own else own[0]
+    return slots
+
+
+def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, Provenance]:
+    """Those that belong to this experiment, by seat.
+
+    After a change of the seats or another `FREE` setting the sites may have trained again. So an earlier result counts
+    until a site has one under the new terms, and afterwards only if it has the same weights.
+    """
+    ours = of(settings, 0)
+    alike = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
+    newest = [one for one in alike.values() if one.terms == ours.terms]
+    confirmed = {one.models[RESULT] for one in newest if RESULT in one.models}
+    return {
+        seat: one
+        for seat, one in alike.items()
+        if not newest or one.terms == ours.terms or one.models.get(RESULT) in confirmed
+    }
+
+
+def has_one_model(settings: Experiment) -> bool:
+    """Whether all workers end with bitwise the same weights. A custom algorithm may keep some of them personal."""
+    return isinstance(settings.mode, InRounds) and not settings.mode.is_own
+
+
+class Vote(NamedTuple):
+    """What the finished sites say about one model.
+
+    Attributes:
+        seats: for each model with its classes, the seats that have it.
+        agreed: that of more than half the sites that have trained; None where there is none.
+    """
+
+    seats: dict[tuple[Model, str], list[str]]
+    agreed: tuple[Model, str] | None
+
+    def __str__(self) -> str:
+        return "; ".join(f"{', '.join(seats)}: weights {model.weights}" for (model, _), seats in self.seats.items())
+
+    def accepts(self, settings: Experiment, weights: str) -> bool:
+        """Whether these weights may stand for the result."""
+        if self.agreed is not None:
+            return weights == self.agreed[0].weights
+        return not self.seats or not has_one_model(settings) and any(weights == one.weights for one, _ in self.seats)
+
+
+def agreed_model(finished: Collection[Provenance], board: str = RESULT) -> Vote:
+    """The vote on the model of a board. A site that has only taken a model adds no weight to it."""
+    known = [one for one in finished if board in one.models]
+    seats: dict[tuple[Model, str], list[str]] = {}
+    for one in known:
+        seats.setdefault((one.models[board], one.classes), []).append(one.seat)
+
+    voters = [one for one in known if not one.is_taken] or known
+    counts = Counter((one.models[board], one.classes) for one in voters)
+    return Vote(seats, next((model for model, count in counts.items() if 2 * count > len(voters)), None))

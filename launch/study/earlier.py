@@ -1,0 +1,77 @@
+"""In the organiser's folder of a study, `earlier/N` keeps what no longer belongs to the study's file.
+
+The relay may have lost it, so nothing is deleted.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import degan.settings
+from degan.settings import Experiment
+from degan.storage.runs import provenance, sites
+from degan.storage.runs.folder import SETTINGS, read_run
+from degan.storage.runs.lines import read_object
+
+FOLDER = "earlier"
+
+
+def holds_another_experiment(folder: Path, settings: Experiment, digests: Mapping[str, str]) -> bool:
+    """Whether the folder has a report or a model of other settings, code or initial weights.
+
+    Args:
+        digests: as of `degan.storage.runs.sites.Study`.
+    """
+    study, models = sites.read(folder), models_in(folder)
+    if study is None or not (models or any(site.report for site in study.sites)):
+        return False
+    if study.experiment:
+        return study.experiment != provenance.experiment_of(settings)
+
+    # degan 0.2.0 left the first model beside the settings of later experiments, so the model's own count too.
+    stored = read_run(folder).experiment
+    agreed = [manifest_of(model).get("agreed", {}) for model in models]
+    agreed += [degan.settings.agreed(stored)] if stored else []
+    ours = _decisive(degan.settings.agreed(settings))
+    return study.digests != digests or any(_decisive(one) != ours for one in agreed)
+
+
+def _decisive(agreed: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in json.loads(json.dumps(agreed)).items() if key not in provenance.FREE}
+
+
+def models_in(folder: Path) -> list[Path]:
+    """The checkpoints in the organiser's folder."""
+    return sorted(folder.glob("w0/checkpoints/[0-9]*"))
+
+
+def manifest_of(model: Path) -> dict[str, Any]:
+    """The manifest of a checkpoint, unchecked; empty where it cannot be read."""
+    return read_object(model / "manifest.json")
+
+
+def put_all_aside(folder: Path) -> Path:
+    """Move all of the folder; returns the new place, which is a run folder too. Raises OSError."""
+    return _move(folder, [path for path in folder.iterdir() if path.name != FOLDER])
+
+
+def put_model_aside(folder: Path, model: Path) -> Path:
+    """Move one checkpoint, with a copy of the settings; returns as `put_all_aside`. Raises OSError."""
+    target = _move(folder, [model])
+    (target / SETTINGS).write_bytes((folder / SETTINGS).read_bytes())
+    return target
+
+
+def _move(folder: Path, paths: Sequence[Path]) -> Path:
+    places = (folder / FOLDER / str(number) for number in itertools.count(1))
+    target = next(place for place in places if not place.exists())
+    # If this is interrupted, the folder still names the experiment of what is left in it.
+    for path in sorted(paths, key=lambda path: path.name in (sites.FILE, SETTINGS)):
+        moved = target / path.relative_to(folder)
+        moved.parent.mkdir(parents=True, exist_ok=True)
+        path.rename(moved)
+    return target
