@@ -23,6 +23,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import SHARDS
+from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.provenance import Vote
 from degan.training import build
 from degan.training.learner import Learner
@@ -93,6 +94,8 @@ def _save(
     more: dict[str, Any],
 ) -> None:
     values = {"sample_shape": list(form.sample_shape), "classes": form.classes, "is_taken": True, **more}
+    if settings.classifier or settings.conditional:
+        values[CLASS_NAMES] = list(settings.data.classes)
     values["experiment"] = provenance.experiment_of(settings)
     checkpoints.save(
         Checkpoint(step, learner_state.model_tensors(learner), {}, values, degan.settings.agreed(settings))
