@@ -490,6 +490,10 @@ EXPLANATIONS: dict[str, str] = {
         "The identity of the study in which this worker is a site; `degan join` sets it from the invitation. "
         "Checkpoints and results of another study are refused, and a request to stop ends this site only."
     ),
+    "security.inputs": (
+        "A digest of the study's code, initial weights and batch size; `degan join` sets it from the invitation. "
+        "Results with another digest belong to another experiment."
+    ),
     "security.folder": (
         "Folder with this worker's certificates, password and run key. `{worker}` in it stands for its number."
     ),

@@ -31,7 +31,7 @@ from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
-from degan.storage.runs import outgoing, outgoing_fields
+from degan.storage.runs import outgoing, outgoing_fields, provenance
 from degan.storage.runs.audit_log import Record
 from degan.storage.runs.folder import SENT
 from peers.bus.door import Bus
@@ -98,6 +98,7 @@ class Gate:
         self._hides_host = bool(settings.seats)
         self._record = Record(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._news = b""
+        self._provenance = provenance.of(settings, bus.worker) if settings.security.study else None
 
     def __getattr__(self, name: str) -> Any:
         if name not in HARMLESS:
@@ -196,6 +197,8 @@ class Gate:
         if self._news:
             news = outgoing_fields.news_of(self._news, self._allowed)
             self._pass_parts(outgoing_fields.parts_of_news(news), EVERYBODY, "metrics")
+            if self._provenance is not None:
+                news = provenance.signed(news, self._provenance, self._bus.incarnation)
             self._pass("metrics" if "metrics" in self._allowed else "progress", EVERYBODY, news)
             self._bus.tell(news)
         return self._bus.renew(self._passed_lease(lease), ttl_s, may_restore)

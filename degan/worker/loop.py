@@ -23,6 +23,7 @@ from degan.runtime.on_rounds.link import DesertedError
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
 from degan.storage.runs import attendance
 from degan.storage.runs.outgoing import has_noise
+from degan.storage.runs.provenance import Model
 from degan.training.schedule import share
 from degan.worker import describe, unmarked_result
 from degan.worker.isolation import AwaitedError, IsolatedError
@@ -175,7 +176,7 @@ class Loop:
                     self._try_to_save(step)
 
         mode.finish()
-        self._give_result()
+        self._give_result(step)
         monitor.show(step)
         # The log names the symptoms of the last evaluation too.
         monitor.note_step(step, {}, mode.company())
@@ -263,35 +264,48 @@ class Loop:
 
     # --- the final model, for workers that are away at the end ---------------------------------
 
-    def _give_result(self) -> None:
+    def _give_result(self, step: int) -> None:
         saved = self._mode.state()[0] if has_noise(self._settings) else {}
-        self._post_result(saved, is_needed=self._mode.is_first() or not self._mode.is_shared)
+        self._post_result(step, saved, is_needed=self._mode.is_first() or not self._mode.is_shared)
 
-    def _post_result(self, saved: Arrays, is_needed: bool) -> None:
+    def _post_result(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
         """Leave the mark of a finished worker at its node, and the final model.
 
         Args:
             saved: as of `degan.runtime.final_model.give`.
             is_needed: whether the model is left also where all share a Redis, in which one copy is enough.
+            is_taken: whether the model is that of another worker.
         """
-        bus, settings = self._mode.bus, self._settings
+        bus, settings, setup = self._mode.bus, self._settings, self._setup
         if bus is None or not self._mode.ends_alike:
             return
         try:
             if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
-                setup, alone_steps = self._setup, self._company.alone_steps
+                alone_steps = self._company.alone_steps
                 final_model.give(bus, settings, setup.learner, setup.facts, saved, alone_steps, len(setup.classes))
-            final_model.mark(bus, settings)
+            final_model.mark(bus, settings, setup.facts, self._models(step, saved), is_taken)
         except BusError as error:
             self._log(f"{error}; a worker that was away will not get the final model from this one")
 
+    def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
+        """The digests for this worker's mark; they count only where workers come and go."""
+        is_kept = attendance.is_kept(self._settings)
+        return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
+
     def _offer_result(self, bus: Bus, step: int) -> int:
         """A worker that has finished and is started again meets nobody: it leaves the final model once more."""
-        is_there = final_model.take(bus, self._settings, self._setup.learner, self._setup.facts) is not None
         saved, _ = self._load(step)
-        if not is_there:
-            self._post_result(saved, is_needed=True)
-        if self._settings.bus.keep_result_h:
+        setup, is_taken = self._setup, bool(self._newest_values().get("is_taken"))
+        plan = final_model.reoffer(bus, self._settings, setup.learner, setup.facts, self._models(step, saved))
+        if plan.warning and is_taken and self._take_result(bus):
+            return step
+
+        if plan.must_mark:
+            self._post_result(step, saved, plan.must_give, is_taken)
+        if plan.warning:
+            fix = f"to get the agreed model, move {self._checkpoints.path(step)} away and repeat the command"
+            self._log(f"warning: {plan.warning}; {fix}")
+        elif self._settings.bus.keep_result_h:
             self._log("nothing is left to train; workers that were away can get the final model now")
         self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
         return step
@@ -308,7 +322,7 @@ class Loop:
             and not has_noise(self._settings)
         ):
             # The leader of the study reads only what this version has left.
-            self._post_result({}, is_needed=True)
+            self._post_result(steps, {}, is_needed=True, is_taken=True)
         if taken is None:
             return False
 
@@ -323,9 +337,7 @@ class Loop:
 
         self._checkpoints.save(self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True))
         self._company.note_taken(taken)
-        # An earlier mark of this worker may lead to the model.
-        if bus.worker not in final_model.marks(bus, self._settings):
-            with contextlib.suppress(BusError):
-                final_model.mark(bus, self._settings)
+        with contextlib.suppress(BusError):
+            final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(steps, {}))
         self._log(f"finished after {steps} steps and {self._trained_s:.1f} s")
         return True

@@ -55,8 +55,10 @@ class Bus(Settings, frozen=True):
 class Security(Settings, frozen=True):
     """Where this worker's certificates and keys are (`degan.settings.security`); `{worker}` in the path is its number.
 
-    `study` is the identity of the study in which the worker is a site; `join` sets it.
+    `study` is the identity of the study in which the worker is a site; `inputs` is a digest of the study's code,
+    initial weights and batch size. `join` sets both.
     """
 
     folder: str | None = None
     study: Name | None = None
+    inputs: Name | None = None

@@ -38,7 +38,7 @@ class Sight:
         used_bytes, limit_bytes: the memory of its Redis, and the most that this may take; 0 for no limit.
         why: why the node shows nothing; empty where it answers.
         report: what it has left by `peers.bus.door.Bus.leave_report`; empty for none.
-        has_mark: whether it has left the mark of a finished worker.
+        mark: what it has left by `peers.bus.door.Bus.mark_finished`; empty for none.
     """
 
     lease: Lease | None = None
@@ -47,7 +47,7 @@ class Sight:
     limit_bytes: int = 0
     why: str = ""
     report: dict[str, Any] = field(default_factory=dict)
-    has_mark: bool = False
+    mark: bytes = b""
 
 
 class Visitor:
@@ -92,7 +92,7 @@ class Visitor:
             opened = self._authenticator.open_lease(worker, lease)
             why = self._authenticator.strangers.get(worker, "")
             told, left = self._read(worker, keys.news(worker), news), self._read(worker, keys.report(worker), report)
-            found[worker] = Sight(opened, told, *memory, why, left, mark is not None)
+            found[worker] = Sight(opened, told, *memory, why, left, self._opened(keys.finished(worker), mark))
         return found
 
     def _explained(self, error: redis.RedisError, url: str) -> str:
@@ -100,6 +100,11 @@ class Visitor:
             return explained(error)
         cause = cause_of(error, url, self._access)
         return f"{cause.seen}; {cause.fix}"
+
+    def _opened(self, key: str, mark: bytes | None) -> bytes:
+        """A mark from before the run key was renewed does not open, which is no offence."""
+        cipher = self._authenticator.cipher(key)
+        return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
 
     def _read(self, worker: int, key: str, text: Any) -> dict[str, Any]:
         if text is None:

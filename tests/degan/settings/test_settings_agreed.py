@@ -37,6 +37,7 @@ PRIVATE = {
     "bus.keep_result_h",
     "bus.threads",
     "security.folder",
+    "security.inputs",
 }
 # The settings that a resumed run may change: its length, its periods, and its patience.
 MAY_CHANGE = ("run.", "bus.", "mode.standby")

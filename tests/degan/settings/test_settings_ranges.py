@@ -352,6 +352,7 @@ TABLE = {
     "bus.offences": whole(10, 0),
     "bus.threads": whole(None, 1).but((None,)),
     "security.folder": Row(None, (None, "x"), (1, True, [])),
+    "security.inputs": Row(None, (None, "x"), (1, True, [], "a b")),
     "security.study": Row(None, (None, "x"), (1, True, [], "a b")),
     "run.steps": whole(2000, 1),
     "run.log": Row((), (["tensorboard"], ["mlflow", "wandb"], []), ("wandb", ["tensorflow"], [1], None, 0)),
