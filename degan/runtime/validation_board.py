@@ -1,0 +1,165 @@
+"""How the workers of a run share their validation figures, so that all choose the same best round.
+
+After an evaluation a worker posts its figure on a board, merges the boards of the workers that it can read into its
+own, and posts again. On a graph the figures spread that way. The round is judged once every worker that anybody has
+seen alive has an entry. A worker that finds a peer's choice of this round takes that instead, so a late or returning
+worker has the others' choice too.
+
+A worker without a board takes no part, and is not awaited. It joins in as soon as it sees one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from degan.runtime.connect import fingerprint
+from degan.settings import between_workers
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.choice import Choice, Figure
+from degan.storage.runs.provenance import VALIDATION
+from degan.storage.runs.verdict import Count
+from peers.bus.door import Bus
+from peers.errors import BusError, MessageError
+from peers.session.states import fetch_state, layout_of, post_state
+from peers.types import Sought
+
+# The time between two looks grows from the first to the second.
+FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
+# For how long the last post can be read after a worker's end.
+KEPT_S = 600.0
+
+
+class Post(msgspec.Struct, frozen=True):
+    """What a worker knows of the round after `step`.
+
+    Attributes:
+        figures: those that it has.
+        heard: the workers with an entry: they have given a figure, have none, or are gone.
+        awaited: the workers that somebody has seen alive.
+    """
+
+    step: Count
+    choice: Choice
+    figures: list[Figure] = []
+    heard: frozenset[Count] = frozenset()
+    awaited: frozenset[Count] = frozenset()
+
+
+class ValidationBoard:
+    """One worker's part. Only the main thread calls it.
+
+    Args:
+        is_stopped: whether the user has asked this worker to leave.
+    """
+
+    def __init__(self, bus: Bus, settings: Experiment, log: Callable[[str], None], is_stopped: Callable[[], bool]):
+        self._bus, self._settings, self._log, self._is_stopped = bus, settings, log, is_stopped
+        self._layout = layout_of(fingerprint(between_workers(settings)), {})
+        self._posts = itertools.count()
+        self._posted: Post | None = None
+        # The boards of an earlier run of the same name may still be there.
+        self._met: dict[int, str] = {}
+        # With these settings every worker has a board, or is about to.
+        self._are_all_in = bool(settings.data.validation or settings.run.patience)
+
+    def begin(self, step: int, choice: Choice, has_figures: bool) -> None:
+        """Let the others wait for this worker from the round after `step` on. Raises BusError."""
+        if has_figures or self._are_all_in:
+            self._post(Post(step, choice, heard=frozenset([self._bus.worker])))
+            for peer, is_live in self._peers().items():
+                self._read(peer, is_live)
+
+    def judge(self, step: int, choice: Choice, figure: Figure | None) -> Choice:
+        """The choice after the round of `step`; `choice` itself where nobody has validation data. Raises BusError."""
+        if self._posted is None and (self._settings.deals_samples or not self._has_anybody_posted()):
+            return choice
+
+        mine = Post(step, choice, [figure] if figure else [], frozenset([self._bus.worker]))
+        deadline, poll_s = time.monotonic() + self._settings.bus.stall_timeout_s, FIRST_POLL_S
+        while True:
+            mine = self._merged(mine)
+            missing = mine.awaited - mine.heard
+            if mine.choice.step >= step or not missing or self._is_stopped():
+                break
+            if time.monotonic() > deadline:
+                names = ", ".join(map(str, sorted(missing)))
+                self._log(f"no validation figure of step {step} has come from worker {names}; choosing without it")
+                break
+            self._post(mine)
+            time.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, LAST_POLL_S)
+
+        if mine.choice.step < step and not (missing and self._is_stopped()):
+            mine = msgspec.structs.replace(mine, choice=mine.choice.after(step, mine.figures, self._settings.run.patience))
+        self._post(mine)
+        return mine.choice
+
+    def present(self) -> frozenset[int]:
+        """The workers that have given a figure in the newest round."""
+        return frozenset(one.worker for one in self._posted.figures) if self._posted else frozenset()
+
+    def end(self) -> None:
+        """Let slower workers read the last post after this worker's end."""
+        if self._posted is not None:
+            with contextlib.suppress(BusError):
+                self._bus.keep(VALIDATION, KEPT_S)
+
+    def _has_anybody_posted(self) -> bool:
+        return any(self._read(peer, is_live) for peer, is_live in self._peers().items())
+
+    def _merged(self, mine: Post) -> Post:
+        """With all that the peers have posted."""
+        figures, heard, awaited = {one.worker: one for one in mine.figures}, set(mine.heard), set(mine.awaited)
+        choice = mine.choice
+        # The leases first: a worker posts before it ends.
+        for peer, is_live in self._peers().items():
+            post = self._read(peer, is_live)
+            if post is not None and (post.choice.step > choice.step or post.choice.metric and not choice.metric):
+                choice = post.choice if post.choice.step >= choice.step else _named_as(choice, post.choice)
+            if post is not None and post.step == mine.step:
+                figures = {one.worker: one for one in post.figures} | figures
+                heard, awaited = heard | post.heard, awaited | post.awaited
+            elif is_live and (self._are_all_in if post is None else post.step < mine.step):
+                awaited.add(peer)
+            else:
+                heard.add(peer)
+            if choice.step >= mine.step:
+                break
+        seats = frozenset(range(self._settings.workers))
+        return Post(mine.step, choice, list(figures.values()), seats & heard, seats & awaited)
+
+    def _peers(self) -> dict[int, bool]:
+        """The workers that this one can read, and whether each is training."""
+        found = {}
+        for server, peers in enumerate(self._bus.servers):
+            found |= dict.fromkeys(peers, False)
+            with contextlib.suppress(BusError):
+                leases = self._bus.leases(server)
+                found |= {peer: one is not None and one.phase in ("training", "leaving") for peer, one in leases.items()}
+        return found
+
+    def _read(self, peer: int, is_live: bool) -> Post | None:
+        """A peer's newest post. Of a peer that is gone, only that of an incarnation that this worker has met."""
+        try:
+            incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
+            self._met[peer] = incarnation
+            found = incarnation and fetch_state(self._bus, self._layout, peer, Sought(incarnation, 0, None, VALIDATION))
+            return msgspec.msgpack.decode(found[1]["post"], type=Post) if found else None
+        except (BusError, MessageError, msgspec.MsgspecError, KeyError, TypeError):
+            return None
+
+    def _post(self, post: Post) -> None:
+        if post != self._posted:
+            fields = {"post": msgspec.msgpack.encode(post)}
+            post_state(self._bus, self._layout, VALIDATION, next(self._posts), {}, fields, kept=2)
+            self._posted = post
+
+
+def _named_as(choice: Choice, other: Choice) -> Choice:
+    """For a worker without validation data, which does not know the metric."""
+    return msgspec.structs.replace(choice, metric=other.metric, better=other.better)

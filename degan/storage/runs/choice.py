@@ -1,0 +1,108 @@
+"""The choice of a run's best round from its workers' validation figures, and its record `wN/validation.json`.
+
+A round replaces the best one if its mean figure is better, weighted by cases, at the workers that have evaluated both.
+So a round does not win because a site with hard cases was absent.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.metrics import Better
+from degan.storage.runs.verdict import Count, Value
+from degan.utils.atomic import write_whole
+
+FILE = "validation.json"
+# Among the values of a checkpoint: the `Choice` after its step.
+IN_CHECKPOINT = "choice"
+
+
+class Figure(msgspec.Struct, frozen=True, array_like=True):
+    """The metric that ranks, on one worker's validation cases."""
+
+    worker: Count
+    value: Value
+    cases: Annotated[int, msgspec.Meta(ge=1, le=2**53)]
+
+
+class Choice(msgspec.Struct, frozen=True, kw_only=True):
+    """What the workers of a run have decided.
+
+    Attributes:
+        step: of the newest round that was judged; 0 before the first.
+        metric, better: the name and the direction of the figures.
+        best: the step of the best round; None without any figure.
+        figures: of the best round.
+        stale: how many rounds with figures have followed it.
+        ended: the step at which `run.patience` has ended the run; None while it has not.
+    """
+
+    step: Count = 0
+    metric: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    better: Better = "higher"
+    best: Count | None = None
+    figures: list[Figure] = []
+    stale: Count = 0
+    ended: Count | None = None
+
+    @property
+    def value(self) -> float:
+        """The mean figure of the best round."""
+        return mean_of(self.figures)
+
+    def after(self, step: int, figures: list[Figure], patience: int | None) -> Choice:
+        """The choice after one more round. An equal figure is no progress; a round without any is none either."""
+        common = {one.worker for one in figures} & {one.worker for one in self.figures}
+        new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
+        if figures and (not common or (new < old if self.better == "lower" else new > old)):
+            ordered = sorted(figures, key=lambda one: one.worker)
+            return msgspec.structs.replace(self, step=step, best=step, figures=ordered, stale=0)
+        stale = self.stale + (self.best is not None)
+        has_ended = patience is not None and stale >= patience
+        return msgspec.structs.replace(self, step=step, stale=stale, ended=step if has_ended else None)
+
+
+class Record(msgspec.Struct, frozen=True):
+    """A worker's record: the choice, and the worker's own figure by step."""
+
+    choice: Choice
+    curve: dict[int, Value] = {}
+
+
+def mean_of(figures: list[Figure]) -> float:
+    """Weighted by cases, and the same in any order; NaN without figures."""
+    cases = sum(one.cases for one in figures)
+    return math.fsum(one.value * one.cases for one in figures) / cases if cases else math.nan
+
+
+def of_checkpoint(values: Mapping[str, object]) -> Choice:
+    """The choice among the values of a checkpoint; an empty one where there is none."""
+    try:
+        return msgspec.convert(values.get(IN_CHECKPOINT, {}), Choice)
+    except msgspec.ValidationError:
+        return Choice()
+
+
+def write(home: Path, record: Record) -> None:
+    """Raises OSError."""
+    write_whole(home / FILE, msgspec.json.format(msgspec.json.encode(record), indent=1))
+
+
+def read(home: Path) -> Record | None:
+    """The record in a worker's folder; None where it is missing or damaged."""
+    try:
+        return msgspec.convert(read_object(home / FILE), Record, str_keys=True)
+    except msgspec.ValidationError:
+        return None
+
+
+def last_step(run: Path, steps: int) -> int:
+    """The step at which a run ends: `steps`, unless `run.patience` has ended it earlier."""
+    record = next(filter(None, (read(file.parent) for file in sorted(run.glob(f"w[0-9]*/{FILE}")))), None)
+    return record and record.choice.ended or steps
