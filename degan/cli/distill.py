@@ -61,11 +61,13 @@ def _distill(words: argparse.Namespace) -> int:
     if not workers:
         whose = "no worker" if words.worker is None else f"worker {words.worker}"
         raise UsageError(f"{run}: {whose} has bundles here; bundles appear when the teachers finish training")
-    source = load(settings.data, settings.image_size, "train")
-    parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
     device = pick_device(settings.device)
-    evaluator = TaskEvaluator(settings, source)
     for worker in workers:
+        if worker == workers[0] or settings.data.site_roots:
+            settings = settings.at_site(worker)
+            source = load(settings.data, settings.image_size, "train")
+            parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
+            evaluator = TaskEvaluator(settings, source)
 
         def show(line: str, worker: int = worker) -> None:
             print(f"w{worker} {line}", flush=True)

@@ -29,6 +29,12 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--samples", type=int, metavar="N", help="number of samples (default: the run's evaluate_samples)"
     )
+    parser.add_argument(
+        "--part",
+        choices=("test", "valid", "all"),
+        help="of the data (default: test; all of data that the run has never trained on)",
+    )
+    parser.add_argument("--best", action="store_true", help="use the best checkpoint instead of the newest")
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
     parser.add_argument("--inception", metavar="FILE", help="Inception-v3 weights, for FID on Inception features")
     parser.add_argument(

@@ -15,7 +15,9 @@ import numpy as np
 import torch
 
 import degan.settings
+from degan.cli import evaluated_data
 from degan.data.base import Source
+from degan.data.dataset_summary import Found
 from degan.data.shard import Shard
 from degan.data.sources import load, prepare
 from degan.data.splits import split
@@ -24,19 +26,22 @@ from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import evaluator_of
 from degan.metrics.metric import Metric
+from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.reports import verdict_text
 from degan.reports.page import write_page
 from degan.reports.run_page import run_page
+from degan.reports.text import many
 from degan.runtime import baseline
 from degan.settings.loading import FILE
 from degan.storage.artifacts import mixture
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.saved import Saved, settings_of
 from degan.storage.runs import verdict as verdict_file
-from degan.storage.runs.folder import read_run
-from degan.storage.runs.metrics import TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
+from degan.storage.runs.folder import DATA, read_run, worker_folders
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.verdict import Verdict
 from degan.training.device import pick_device
 
@@ -50,44 +55,118 @@ def evaluate(arguments: argparse.Namespace) -> int:
         overrides.append(f"run.evaluate_samples={arguments.samples}")
     if arguments.mean and arguments.worker is not None:
         raise UsageError("--mean averages all workers; remove --worker")
+    if (arguments.baseline or arguments.mixture) and (arguments.part or arguments.best):
+        raise UsageError(
+            "--baseline and --mixture evaluate the final model on the test part; leave --part and --best out"
+        )
     if arguments.baseline:
         return _evaluate_baselines(run, overrides, arguments)
     if arguments.mixture:
         return _evaluate_mixtures(run, degan.settings.load(run / FILE, overrides, is_start=False), arguments)
-    first = Saved.load(run, arguments.worker)
+    first = Saved.load(run, arguments.worker, arguments.best)
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
-    evaluator = evaluator_of(settings, arguments.inception)
-    has_utility = _check_utility(settings, first.settings)
-    shard_of = _shards(settings)
+    if arguments.part == "valid" and settings.classifier is None:
+        raise UsageError("--part valid: is for classifiers and custom models; leave it out")
 
-    def measured(saved: Saved) -> list[Metric]:
-        metrics = saved.measure(evaluator.evaluate, torch.Generator().manual_seed(arguments.seed))
-        if has_utility and isinstance(evaluator, Evaluator):
-            shard = None if arguments.mean else shard_of(saved.worker)
-            metrics += evaluator.evaluate_utility(_conditional(saved), shard, arguments.seed)
-        return metrics
-
-    data, all_saved = None, []
+    benches: dict[str | None, _Bench] = {}
+    all_saved = []
     for worker in _workers(run, settings, arguments.worker):
-        saved = first if worker == first.worker else Saved.load(run, worker)
-        saved.check_data(settings, evaluator.sample_shape, evaluator.classes)
-        # An older checkpoint does not name its data.
-        if saved.data_digest is not None and data is None:
-            data = prepare(settings.data)
-        if data is not None and saved.data_digest not in (None, data.digest):
-            print(
-                f"degan.evaluate: worker {saved.worker} was trained on other data: {saved.data_summary} (digest "
-                f"{saved.data_digest}); the metrics are for {data.summary()} (digest {data.digest})",
-                file=sys.stderr,
-            )
+        saved = first if worker == first.worker else Saved.load(run, worker, arguments.best)
+        of_site = settings.at_site(worker)
+        if of_site.data.folder not in benches:
+            benches[of_site.data.folder] = _Bench(run, of_site, saved, arguments)
+        bench = benches[of_site.data.folder]
+        bench.check(saved)
         if arguments.mean:
             all_saved.append(saved)
         else:
-            _show(f"w{worker}", worker, saved.step, measured(saved), arguments.json)
-    if arguments.mean:
+            _show(f"w{worker}", worker, saved.step, bench.measure(saved), arguments.json)
+    for root, bench in benches.items() if arguments.mean else ():
         mean, distance = Saved.mean(all_saved)
-        _show("mean", "mean", mean.step, [*measured(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json)
+        label = f"mean at {root}" if len(benches) > 1 else "mean"
+        _show(
+            label, label, mean.step, [*bench.measure(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json
+        )
     return 0
+
+
+class _Bench:
+    """The data of one root, and the evaluator of models on it. Raises UsageError: the data cannot be used."""
+
+    def __init__(self, run: Path, settings: degan.settings.Experiment, saved: Saved, arguments: argparse.Namespace):
+        settings, is_unseen, notes = evaluated_data.choose(run, settings, saved, arguments.part)
+        if settings.data.is_external and settings.classifier is not None and arguments.samples is None:
+            settings = msgspec.structs.replace(
+                settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
+            )
+        self._settings, self._arguments = settings, arguments
+        self._evaluator = evaluator_of(settings, arguments.inception)
+        self._has_utility = _check_utility(settings, saved.settings)
+        self._shard_of = _shards(settings)
+        self._cases = self._cases_of(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
+        for note in notes:
+            _warn(note)
+
+        if settings.data.is_external:
+            cases = self._cases or Cases(source := load(settings.data, 4, "train"), np.arange(len(source)))
+            line = f"measured on {_counted(cases)}: all parts of {settings.data.folder or 'your dataset'}"
+            print(line, file=sys.stderr if arguments.json else sys.stdout)
+        elif self._cases is not None:
+            _warn(f"measured on {_counted(self._cases)}: the {arguments.part or 'test'} part")
+
+    def _cases_of(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
+        cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
+        if cases is None or not len(cases) and not self._settings.data.site_roots:
+            where = self._settings.data.folder or self._settings.data.name
+            raise UsageError(
+                f"{where} has no {self._arguments.part or 'test'} part; add --set data.root=DIR for other data"
+            )
+        return (
+            cases
+            if is_unseen is None or is_unseen.all()
+            else Cases(cases.source, cases.numbers[is_unseen[cases.numbers]])
+        )
+
+    @functools.cached_property
+    def _data(self) -> Found:
+        return prepare(self._settings.data)
+
+    def check(self, saved: Saved) -> None:
+        """Refuse a model that does not fit the data, and say if it was trained on other data."""
+        saved.check_data(self._settings, self._evaluator.sample_shape, self._evaluator.classes)
+        names = () if self._cases is None else self._cases.source.class_names
+        if saved.class_names and names and names != saved.class_names:
+            raise UsageError(
+                f"worker {saved.worker}'s classes are {', '.join(saved.class_names)}, and the data's are "
+                f"{', '.join(names)}; number the labels as in the training"
+            )
+        # An older checkpoint does not name its data.
+        if not self._settings.data.is_external and saved.data_digest not in (None, self._digest(saved)):
+            _warn(
+                f"worker {saved.worker} was trained on other data: {saved.data_summary} (digest {saved.data_digest}); "
+                f"the metrics are for {self._data.summary()} (digest {self._data.digest})"
+            )
+
+    def _digest(self, saved: Saved) -> str | None:
+        return None if saved.data_digest is None else self._data.digest
+
+    def measure(self, saved: Saved) -> list[Metric]:
+        evaluator, arguments, is_external = self._evaluator, self._arguments, self._settings.data.is_external
+        if isinstance(evaluator, TaskEvaluator):
+            return evaluator.evaluate(saved.network, self._cases)
+        metrics = saved.measure(evaluator.evaluate, torch.Generator().manual_seed(arguments.seed))
+        if self._has_utility:
+            shard = None if arguments.mean or is_external else self._shard_of(saved.worker)
+            metrics += evaluator.evaluate_utility(_conditional(saved), shard, arguments.seed)
+        # These compare the training images with the held-out ones, and external data has no such parts.
+        return [
+            one for one in metrics if not (is_external and (parse(one.name).is_floor or kind_of(one.name) == COPIES))
+        ]
+
+
+def _counted(cases: Cases) -> str:
+    counts = cases.counts
+    return f"{many(counts['cases'], 'case')} of {many(counts['patients'], 'patient')}"
 
 
 def _workers(run: Path, settings: degan.settings.Experiment, chosen: int | None) -> list[int]:
@@ -129,7 +208,7 @@ def _check_utility(settings: degan.settings.Experiment, trained: degan.settings.
         raise UsageError(
             "run.metrics: utility needs labelled samples, and this run has no conditional GAN; leave it out"
         )
-    for line in held_out.check(settings, prepare(settings.data)):
+    for line in [] if settings.data.is_external else held_out.check(settings, prepare(settings.data)):
         _warn(line)
     return True
 
@@ -175,11 +254,13 @@ def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -
         yield from ((worker, Verdict(step=Saved.load(run, worker).step, why_not=reason)) for worker in workers)
         return
 
-    data = prepare(settings.data)
-    held_out.check(settings, data)
-    shard_of, utility, accuracy = _shards(settings), UtilityEvaluator(settings), TaskEvaluator(settings)
-    elsewhere = []
+    elsewhere, is_read = [], False
     for worker in workers:
+        if not is_read or settings.data.site_roots:
+            settings, is_read = settings.at_site(worker), True
+            data = prepare(settings.data)
+            held_out.check(settings, data)
+            shard_of, utility, accuracy = _shards(settings), UtilityEvaluator(settings), TaskEvaluator(settings)
         saved, home = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
         if saved.data_digest not in (None, data.digest):
             elsewhere.append(f"worker {worker} was trained on other data: {saved.data_summary}")
@@ -187,6 +268,9 @@ def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -
         saved.check_data(settings, accuracy.sample_shape, accuracy.classes)
         shard = shard_of(worker)
         shard.load_state(Checkpoints(home / "checkpoints", keep=1).values(saved.step)["data"])
+        if held_out.has_one_shard(settings) and _share_a_root(run):
+            yield worker, Verdict(step=saved.step, why_not=held_out.ONE_SHARD)
+            continue
 
         _warn(f"computing the verdict of worker {worker} at step {saved.step:,}")
         judge = baseline.Judge(settings, worker, home, saved.step, shard)
@@ -202,6 +286,14 @@ def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -
         _warn(f"{line}; {fix}")
 
 
+def _share_a_root(run: Path) -> bool:
+    """Whether several workers of this folder have read the same data, with their Redis servers on one host."""
+    settings = settings_of(run)
+    records = [read_object(home / DATA) for home in worker_folders(run).values()]
+    is_local = settings.place_on_host(settings.workers - 1) == settings.workers - 1 and not settings.seats
+    return is_local and len(records) > 1 and len({(one.get("root"), one.get("digest")) for one in records}) == 1
+
+
 def _warn(line: str) -> None:
     print(f"degan.evaluate: {line}", file=sys.stderr)
 
@@ -214,6 +306,7 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
         mixtures = [mixture.Mixture.load(run, arguments.worker)]
     else:
         mixtures = mixture.of_cells(run)
+    settings = settings.at_site(arguments.worker or 0)
     evaluator = evaluator_of(settings, arguments.inception)
     has_utility = _check_utility(settings, mixtures[0].settings)
 
@@ -242,6 +335,7 @@ def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json:
             "metric": plain(metric.name),
             "value": metric.value,
             **as_fields(metric.name),
+            **metric.details,
         }
         if remark:
             line["remark"] = remark
@@ -251,9 +345,24 @@ def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json:
             print(json.dumps(line))
         else:
             sums = f"  weights sha256 {metric.weights_sha256}" if metric.weights_sha256 else ""
-            by_class = metric.value if isinstance(metric.value, list) else [metric.value]
-            shown = " ".join(f"{value:>10.4g}" for value in by_class)
-            print(f"{label}  step {step:>6}  {_named(metric.name):<40} {shown}{sums}{remark and f'  ({remark})'}")
+            remark = remark or _basis(metric)
+            print(
+                f"{label}  step {step:>6}  {_named(metric.name):<40} {_value(metric)}{sums}{remark and f'  ({remark})'}"
+            )
+
+
+def _value(metric: Metric) -> str:
+    """One number; or for each class its name, its value and the number of its cases."""
+    if not isinstance(metric.value, list):
+        return f"{metric.value:>10.4g}"
+    rows = zip(metric.details["classes"], metric.value, metric.details["counts"], strict=True)
+    return ", ".join(f"{name} {value:.4g} ({count:,})" if count else f"{name} - (0)" for name, value, count in rows)
+
+
+def _basis(metric: Metric) -> str:
+    if metric.details.get("mean_of_batches"):
+        return "a mean of batches"
+    return f"{many(metric.details['left_out'], 'case')} with NaN left out" if "left_out" in metric.details else ""
 
 
 def _named(name: str) -> str:

@@ -91,6 +91,11 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         own = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
         return (own - set(self.validation)).union(self.inherited)
 
+    def training_contents(self, count: int) -> list[str]:
+        """The digest of each of the `count` samples of the training part; the slices of an archive share one."""
+        contents = [entry.content for entry in self.entries if not entry.is_test]
+        return [content for content in contents for _ in range(count // len(contents))]
+
 
 class Matches(NamedTuple):
     """The earlier entry of each sample, None for a new one; and how many earlier samples have other content now."""
@@ -108,6 +113,11 @@ def of_run(data: Data) -> History | None:
     """The history of the run that reads this data; None for a new run. Raises DataError: the file is damaged."""
     home = _home(data.history, data) if isinstance(data, RunData) else None
     return None if home is None else _read(home / FILE)
+
+
+def of_home(home: Path) -> History | None:
+    """The history in a worker's folder; None without one. Raises as `of_run`."""
+    return _read(home / FILE)
 
 
 def of_ancestor(data: Data) -> History | None:

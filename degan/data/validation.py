@@ -26,7 +26,7 @@ def with_part(whole: DataSet, data: Data) -> DataSet:
 
     train = whole.read("train")
     earlier = history.of_run(data) or history.of_ancestor(data)
-    contents = _contents(whole.history, len(train))
+    contents = whole.history.training_contents(len(train)) if whole.history else [""] * len(train)
     is_valid = np.array(
         hold_out(train.labels.tolist(), _groups(train), _earlier_parts(earlier, contents), share=data.validation)
     )
@@ -55,12 +55,6 @@ def _groups(train: Source) -> list[bytes]:
     """The name of each sample's patient. The writers and users of LEAF and MovieLens are in every part."""
     groups = range(len(train)) if train.groups is None or train.people is not None else train.groups.tolist()
     return [b"validation %d" % group for group in groups]
-
-
-def _contents(record: History | None, count: int) -> list[str]:
-    """The digest of each training sample; the slices of an archive's volume share one. "" without a history."""
-    contents = [entry.content for entry in record.entries if not entry.is_test] if record else [""]
-    return [content for content in contents for _ in range(count // len(contents))]
 
 
 def _earlier_parts(earlier: History | None, contents: list[str]) -> list[bool | None]:

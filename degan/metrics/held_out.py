@@ -19,14 +19,22 @@ def has_one_shard(settings: Experiment) -> bool:
     return settings.workers > 1 and not settings.deals_samples and not settings.data.site_roots
 
 
+def is_tested(settings: Experiment, found: Found) -> bool:
+    """Whether the data has enough test samples for any metric."""
+    return sum(found.test) >= (2 if settings.classifier is None else 1)
+
+
 def check(settings: Experiment, found: Found) -> list[str]:
     """Warnings about classes that are too small to be measured, one line each.
 
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
     """
-    if not sum(found.test) and not settings.deals_samples:
-        return []  # Such a site trains without metrics, as its data's record says.
+    if settings.run.patience and not found.valid and (settings.deals_samples or settings.workers == 1):
+        raise DataError("run.patience: needs validation data, and there is none; set data.validation: 0.1")
+    if not is_tested(settings, found) and not settings.deals_samples:
+        # Such a site trains without metrics; the record of data without any test sample says so itself.
+        return ["data: warning: a GAN's metrics need two test samples, so this site has none"] * sum(found.test)
     lines = _check_utility(settings, found)
     if settings.classifier is None and settings.run.evaluate_every and min(sum(found.train), sum(found.test)) < 2:
         raise DataError(

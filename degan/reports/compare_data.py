@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any
 
 from degan.errors import UsageError
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import facts
 from degan.storage.runs.facts import Point
 from degan.storage.runs.folder import Run, check_is_one, read_run
 
@@ -54,9 +54,9 @@ class Entry:
 
     @property
     def best(self) -> float | None:
-        """The metric's best value."""
-        best = min if metrics.is_lower_better(self.metric or "") else max
-        return best((point.value for point in self.points), default=None)
+        """The metric's value at the best round, as of `degan.storage.runs.facts.best`."""
+        point = facts.best(self.run, self.metric) if self.metric and self.points else None
+        return None if point is None else point.value
 
     @property
     def floor(self) -> float | None:

@@ -8,7 +8,7 @@ import time
 from markupsafe import Markup
 
 from degan.reports import svg
-from degan.reports.assessment import best_of, status_of
+from degan.reports.assessment import status_of
 from degan.reports.page import render
 from degan.reports.text import dotted, finite, many, octets, or_dash, short, word
 from degan.settings.schema.data import POINTS
@@ -22,7 +22,7 @@ def row_of(name: str, run: Run, now: State) -> Markup:
     metric = facts.principal(run) or ""
     points = facts.curve(run, metric)
     last = points[-1].value if points else None
-    best = best_of(metric, points).value if points else None
+    best = chosen.value if (chosen := facts.best(run, metric)) else None
     data = run.experiment.data.name if run.experiment else ""
     picture = images.newest_samples(run.folder)
     sent = facts.total(run, "sent_bytes")

@@ -129,6 +129,12 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         "Each is tested on its own data, whose classes may differ from the others'." if names or judged else "",
         verdict_text.method(verdicts).replace("worker", "site"),
         "Differences are in percentage points." if judged and not judged[0].metric else "",
+        *(
+            f"Unclear for {name}: {one.overall.doubt}."
+            for name, one in verdicts.items()
+            if one.overall and one.overall.doubt
+        ),
+        *(f"{note}." for note in facts.basis_notes(records)),
         *(f"No verdict for {name}: {verdict.why_not}." for name, verdict in verdicts.items() if verdict.why_not),
         f"No verdict has come from {', '.join(awaited)} so far." if awaited and settings.run.share_verdict else "",
         *_cautions(study),
@@ -183,9 +189,10 @@ def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str,
 
 
 def _compared(each: Comparison) -> dict[str, Value]:
-    word = verdict_text.word(each)
+    word, is_grouped = verdict_text.word(each), each.patients not in (None, each.samples)
     return {
         "test samples": Value(text.count(each.samples), {"test_samples": each.samples}),
+        **({"patients": Value(text.count(each.patients or 0), {"patients": each.patients or 0})} if is_grouped else {}),
         f"{word} alone": Value(verdict_text.value(each, each.alone), {"metric": word, "alone": each.alone}),
         "together": Value(verdict_text.value(each, each.together), {"together": each.together}),
         "difference": Value(verdict_text.change(each), {"difference": each.difference}),

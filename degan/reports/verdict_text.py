@@ -54,6 +54,8 @@ def _of_one(name: str, verdict: Verdict) -> str:
     overall, own = verdict.overall, verdict.own
     assert overall is not None, "the worker has a verdict"
     text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_figures(overall)}"
+    if overall.doubt:
+        return f"{text}; it is unclear because of {overall.doubt}."
     if not verdict.classes and own is None:
         return f"{text}."
     if own is not None:
@@ -129,7 +131,13 @@ def method(verdicts: Verdicts) -> str:
         )
     overall = first.overall
     what = f"{overall.metric} ({overall.better} is better)" if overall and overall.metric else "Accuracy"
-    return f"{what} on held-out data. Alone is the same network after as many batches of the worker's own data."
+    judged = [verdict for verdict in verdicts.values() if verdict.overall]
+    at_best = sum(verdict.best_batches is not None for verdict in judged)
+    taken = "at its best on validation data" + " where there is some" * (at_best < len(judged))
+    return (
+        f"{what} on held-out data. Alone is the same network, trained on the worker's own data for as long as the run, "
+        f"{taken if at_best else 'after its last batch'}. Together is the final model."
+    )
 
 
 def cautions(verdicts: Verdicts) -> list[str]:
@@ -141,6 +149,8 @@ def cautions(verdicts: Verdicts) -> list[str]:
         untested = [each.name for each in classes if not each.test]
         for text in (
             verdict.why_not and has_any and f"no verdict: {verdict.why_not}",
+            verdict.overall and verdict.overall.doubt and len(verdicts) > 1 and f"unclear: {verdict.overall.doubt}",
+            verdict.overall and verdict.overall.left_out and _left_out(verdict.overall),
             untested and f"no test samples of {listed(untested)}, so the verdict says nothing about these",
             scarce([each.name for each in classes], [each.train for each in classes], [each.test for each in classes]),
         ):
@@ -150,6 +160,16 @@ def cautions(verdicts: Verdicts) -> list[str]:
         f"{text[:1].upper()}{text[1:]}." if len(names) == len(verdicts) else f"{listed(names)}: {text}."
         for text, names in workers.items()
     ]
+
+
+def _left_out(comparison: Comparison) -> str:
+    return f"left out for a {comparison.metric} of NaN with either model: {many(comparison.left_out, 'test sample')}"
+
+
+def basis(comparison: Comparison) -> str:
+    """`120 test samples of 30 patients`."""
+    is_grouped = comparison.patients not in (None, comparison.samples)
+    return many(comparison.samples, "test sample") + (f" of {many(comparison.patients or 0, 'patient')}" * is_grouped)
 
 
 def for_terminal(verdicts: Verdicts) -> str:

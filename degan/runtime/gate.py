@@ -157,6 +157,8 @@ class Gate:
         mode = self._mode
         if board == "result":
             return "final"
+        if board in (provenance.BEST, provenance.VALIDATION):
+            return board
         if INCARNATION.fullmatch(board):
             return "joiner"
         if isinstance(mode, AtTheEnd) and board == "bundle":

@@ -95,7 +95,9 @@ class ValidationBoard:
             poll_s = min(1.5 * poll_s, LAST_POLL_S)
 
         if mine.choice.step < step and not (missing and self._is_stopped()):
-            mine = msgspec.structs.replace(mine, choice=mine.choice.after(step, mine.figures, self._settings.run.patience))
+            mine = msgspec.structs.replace(
+                mine, choice=mine.choice.after(step, mine.figures, self._settings.run.patience)
+            )
         self._post(mine)
         return mine.choice
 
@@ -140,7 +142,9 @@ class ValidationBoard:
             found |= dict.fromkeys(peers, False)
             with contextlib.suppress(BusError):
                 leases = self._bus.leases(server)
-                found |= {peer: one is not None and one.phase in ("training", "leaving") for peer, one in leases.items()}
+                found |= {
+                    peer: one is not None and one.phase in ("training", "leaving") for peer, one in leases.items()
+                }
         return found
 
     def _read(self, peer: int, is_live: bool) -> Post | None:

@@ -81,6 +81,9 @@ class BestRound:
                 figure = Figure(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
 
+        if before.step >= step:
+            # A resumed run shows its last step again, and a slow worker has taken the choice of a later round.
+            return
         if self._board is not None:
             self.choice = self._board.judge(step, before, figure)
         elif metric is not None:
@@ -88,13 +91,19 @@ class BestRound:
         if self.choice.step:
             self._write()
 
+    def has_ended(self, step: int) -> bool:
+        """Whether `run.patience` ends the run after this step."""
+        return self.choice.ended is not None and step >= self.choice.ended
+
     def end(self) -> None:
         """After the last step: say which round is the best."""
         choice = self.choice
         if self._board is not None:
             self._board.end()
         if choice.ended:
-            self._log(f"ended early at step {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)")
+            self._log(
+                f"ended early at step {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
+            )
         if choice.best is not None:
             whose = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
             self._log(f"the best step is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{whose}")
@@ -112,32 +121,40 @@ class BestRound:
 
     # --- the model of the best round, for the organiser and for workers that were away ----------
 
+    def models(self, last_step: int) -> dict[str, Model]:
+        """For the mark of a finished worker: the digest of the best model, if it has that and may name it."""
+        learner, best = self._best_learner(last_step), self.choice.best
+        return {} if learner is None or best is None else final_model.models_of(self._settings, learner, {}, best, BEST)
+
     def give(self, bus: Bus, last_step: int, is_needed: bool) -> dict[str, Model]:
-        """Leave the best model at our node; returns its digest for the mark, if this worker has it. Raises BusError.
+        """Leave the best model at our node, unless it is the final one; returns as `models`. Raises BusError.
 
         Args:
-            is_needed: whether it is left even if another worker with the same model has left its copy.
+            is_needed: whether it is left also where another worker with the same model leaves its copy.
         """
-        best = self.choice.best
-        if best is None or not outgoing.is_sent(self._settings, BEST):
-            return {}
-        learner = self._setup.learner if best == last_step else self._learner_at(best)
-        if learner is None:
+        learner, best = self._best_learner(last_step), self.choice.best
+        if learner is None or best is None:
             return {}
         holders = {one.worker for one in self.choice.figures} & (self._board.present() if self._board else frozenset())
         is_giver = not self._mode.is_shared or len(bus.servers) > 1 or self._setup.worker == min(holders, default=-1)
-        if best != last_step and (is_needed or is_giver):
+        if best != last_step and (is_needed or is_giver or not holders):
             classes = len(self._setup.classes)
             final_model.give(bus, self._settings, learner, self._setup.facts, {}, classes=classes, board=BEST)
         return final_model.models_of(self._settings, learner, {}, best, BEST)
+
+    def _best_learner(self, last_step: int) -> Learner | None:
+        best = self.choice.best
+        if best is None or not outgoing.is_sent(self._settings, BEST):
+            return None
+        return self._setup.learner if best == last_step else self._learner_at(best)
 
     def learn(self, bus: Bus, last_step: int) -> None:
         """Take the best round that the finished workers name, as a worker does that was away at the end."""
         votes = final_model.vote(bus, self._settings, BEST)
         if (best := votes.step) is not None and best != self.choice.best:
             self.choice = Choice(step=last_step, best=best)
-        if self.choice.step and last_step < self._settings.run.steps:
-            self.choice = msgspec.structs.replace(self.choice, ended=last_step)
+        if last_step < self._settings.run.steps:
+            self.choice = msgspec.structs.replace(self.choice, step=last_step, ended=last_step)
         if self.choice.step:
             self._write()
 
@@ -158,12 +175,14 @@ class BestRound:
             return None
         settings, setup = msgspec.structs.replace(self._settings, init_from=None), self._setup
         try:
-            learner = build.build(settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu"))
+            learner = build.build(
+                settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu")
+            )
             checkpoint = self._checkpoints.load(step)
             model = checkpoint.completed(next(iter(learner.modules.values())))
-            with setup.learner.observed(setup.origin.is_thread):
-                learner_state.load(learner, model, checkpoint.optimiser, checkpoint.values["counters"])
-        except (UsageError, ValueError, KeyError) as error:
+            for name, module in learner.modules.items():
+                learner_state.load_tensors(module, learner_state.below(f"{name}.", model))
+        except (UsageError, ValueError) as error:
             self._log(f"the checkpoint of step {step} cannot be handed over: {error}")
             return None
         return learner

@@ -146,6 +146,8 @@ def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
     """The training data, or None, and the finding. Nothing is downloaded; facts of pictures go to the cache."""
     is_there = False
     try:
+        # The dry run of the launcher checks the other folders of a list.
+        settings = settings.at_site(0)
         found = sources.prepare(msgspec.structs.replace(settings.data, download=False))
         is_there = True
         source = sources.load(settings.data, settings.image_size, "train")

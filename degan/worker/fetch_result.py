@@ -21,7 +21,7 @@ from degan.runtime.on_end import leaders_mixture
 from degan.settings import Experiment
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.runs import provenance, sites
+from degan.storage.runs import choice, provenance, sites
 from degan.storage.runs.folder import SHARDS
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.provenance import Vote
@@ -54,6 +54,8 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     study = sites.read(run) or sites.Study([])
     votes, step = sites.vote(study.sites, board), sites.final_step(study.sites, settings, board)
     checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
+    of_best = sites.vote(study.sites, provenance.BEST)
+    chosen = {choice.IN_CHECKPOINT: {"step": step, "best": of_best.step}} if of_best.step else {}
     before = checkpoints.values(step) if step in checkpoints.steps() else None
 
     if sites.is_mixed_by_leader(settings):
@@ -70,11 +72,17 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         else:
             raise _missing(settings, votes)
     elif found := final_model.rebuild(bus, settings, learner_for, votes, board):
-        _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights})
+        _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights, **chosen})
         if found.alone_steps:
             _warn(f"one site has trained {found.alone_steps} of this model's {step} steps alone")
     elif before is None:
         raise _missing(settings, votes)
+
+    if of_best.step and of_best.step < step:
+        if best := final_model.rebuild(bus, settings, learner_for, of_best, provenance.BEST):
+            _save(checkpoints, settings, of_best.step, best.learner, best.form, {sites.WEIGHTS: best.weights})
+        elif of_best.step not in checkpoints.steps():
+            _warn(f"the relay has no model of the best round, {of_best.step}, on which the sites agree; {OFFER_AGAIN}")
 
 
 def _missing(settings: Experiment, votes: Vote) -> UsageError:

@@ -134,7 +134,7 @@ class Incarnation:
             self.console.record("stopped" if loop.has_left else "finished")
             site_report.leave(setup, self.out, step, self.console.warn)
             verdict.conclude(setup, self.out, step, self.console, self.signals)
-            if settings.run.share_verdict and step == settings.run.steps:
+            if settings.run.share_verdict and not loop.has_left:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)
             return 0

@@ -21,11 +21,12 @@ from degan.runtime import final_model
 from degan.runtime.mode import Arrays, HasRounds, Mode
 from degan.runtime.on_rounds.link import DesertedError
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
-from degan.storage.runs import attendance
+from degan.storage.runs import attendance, choice
 from degan.storage.runs.outgoing import has_noise
 from degan.storage.runs.provenance import Model
 from degan.training.schedule import share
 from degan.worker import describe, unmarked_result
+from degan.worker.best_round import BestRound
 from degan.worker.isolation import AwaitedError, IsolatedError
 from degan.worker.membership import CompanyKeeper
 from degan.worker.monitor import Monitor
@@ -71,7 +72,8 @@ class Loop:
         self._checkpoints, self._resume_from = checkpoints, resume_from
         self._log, self._before_step = log, before_step
         self._stop = Stop(setup.settings, mode, signals, log)
-        self._monitor = Monitor(setup, mode, run, log, report, evaluating)
+        self._best = BestRound(setup, mode, checkpoints, run / f"w{setup.worker}", log, lambda: signals.is_leaving)
+        self._monitor = Monitor(setup, mode, self._best, run, log, report, evaluating)
         self._company = CompanyKeeper(setup.settings, mode, run / f"w{setup.worker}", log)
         self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
         # The time of steps and synchronisations, over all incarnations. Evaluations and saves are no training.
@@ -90,11 +92,12 @@ class Loop:
             IsolatedError: this worker is alone at its end, because it has lost its peers.
         """
         steps, newest = self._settings.run.steps, max(self._resume_from, default=0)
+        has_finished = newest >= steps or choice.of_checkpoint(self._newest_values()).ended is not None
         if self._mode.bus is not None and self._mode.ends_alike:
-            if newest >= steps and attendance.is_kept(self._settings):
+            if has_finished and attendance.is_kept(self._settings):
                 return self._offer_result(self._mode.bus, newest)
-            if newest < steps and (may_be_late or self._resume_from) and self._take_result(self._mode.bus):
-                return steps
+            if not has_finished and (may_be_late or self._resume_from) and (last := self._take_result(self._mode.bus)):
+                return last
 
         step = self._begin()
         try:
@@ -130,7 +133,7 @@ class Loop:
             # The run that this worker has joined stops at exactly this step.
             return self._leave(step, Answer.STOP_TOGETHER)
 
-        while step < steps:
+        while step < steps and not self._best.has_ended(step):
             stop.ask_peers(step)
             if not self._company.wait(step, self._save_for_wait, lambda: stop.is_requested):
                 return self._leave(step, Answer.LEAVE)
@@ -172,15 +175,31 @@ class Loop:
             monitor.draw_early(step, self._trained_s)
             if has_model:
                 monitor.show(step)
-                if settings.checkpoint_every and step % settings.checkpoint_every == 0:
+                is_best = settings.run.keep_best and self._best.choice.best == step
+                if is_best or settings.checkpoint_every and step % settings.checkpoint_every == 0:
                     self._try_to_save(step)
+            elif is_sync_point:
+                monitor.skip(step)
+            if self._best.has_ended(step) and step % settings.run.log_every:
+                monitor.write_line(step, self._trained_s, stop.isolation.alone_steps)
+        return self._finish(step)
 
+    def _finish(self, step: int) -> int:
+        """After the last step: hand the model over, evaluate it and save it."""
+        mode, monitor = self._mode, self._monitor
         mode.finish()
         self._give_result(step)
-        monitor.show(step)
+        if step < self._settings.run.steps:
+            # The round has been judged, but the last exchange may have changed the model since.
+            monitor.show_early_end(step)
+        else:
+            monitor.show(step)
         # The log names the symptoms of the last evaluation too.
         monitor.note_step(step, {}, mode.company())
         self._save(step)
+        self._best.end()
+        if self._best.choice.best is not None:
+            self._post_best(step, is_needed=False)
         self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
         return step
 
@@ -197,6 +216,7 @@ class Loop:
         self._monitor.forget_after(step)
         self._checkpoints.forget_after(step)
         self._stop.begin(step)
+        self._best.begin(step)
 
         # Not earlier: a refused attempt must not leave its settings to the next one.
         describe.write_files(self._setup, self._run_folder, self._mode.is_first())
@@ -226,7 +246,7 @@ class Loop:
     def _save(self, step: int) -> None:
         """Save a checkpoint. Raises UsageError: it cannot be written."""
         self._company.write()
-        values = {"trained_s": self._trained_s}
+        values = {"trained_s": self._trained_s, **self._best.values}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
         checkpoint = self._setup.checkpoint(step, self._mode.state(), **values)
@@ -256,6 +276,7 @@ class Loop:
         where = str(self._checkpoints.folder / f"{step:06d}")
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
+        self._best.choice = choice.of_checkpoint(checkpoint.values)
         return self._setup.restore(checkpoint)
 
     def _newest_values(self) -> dict[str, Any]:
@@ -287,21 +308,35 @@ class Loop:
         except BusError as error:
             self._log(f"{error}; a worker that was away will not get the final model from this one")
 
+    def _post_best(self, step: int, is_needed: bool, is_taken: bool = False) -> None:
+        """Leave the model of the best round too, and name both models in the mark; as `_post_result`."""
+        bus = self._mode.bus
+        if bus is None or not self._mode.ends_alike:
+            return
+        try:
+            if best := self._best.give(bus, step, is_needed):
+                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | best, is_taken)
+        except BusError as error:
+            self._log(f"{error}; the others will not get the best model from this worker")
+
     def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
-        """The digests for this worker's mark; they count only where workers come and go."""
-        is_kept = attendance.is_kept(self._settings)
+        """The digests for this worker's mark; they count where workers come and go, and name the step of an early end."""
+        is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
         return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
 
     def _offer_result(self, bus: Bus, step: int) -> int:
         """A worker that has finished and is started again meets nobody: it leaves the final model once more."""
         saved, _ = self._load(step)
         setup, is_taken = self._setup, bool(self._newest_values().get("is_taken"))
-        plan = final_model.reoffer(bus, self._settings, setup.learner, setup.facts, self._models(step, saved))
+        self._best.take(bus, step)
+        models = self._models(step, saved) | self._best.models(step)
+        plan = final_model.reoffer(bus, self._settings, setup.learner, setup.facts, models)
         if plan.warning and is_taken and self._take_result(bus):
             return step
 
         if plan.must_mark:
             self._post_result(step, saved, plan.must_give, is_taken)
+            self._post_best(step, is_needed=True, is_taken=is_taken)
         if plan.warning:
             fix = f"to get the agreed model, move {self._checkpoints.path(step)} away and repeat the command"
             self._log(f"warning: {plan.warning}; {fix}")
@@ -310,12 +345,12 @@ class Loop:
         self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
         return step
 
-    def _take_result(self, bus: Bus) -> bool:
-        """End with the final model of the others; False where they have not finished without this worker."""
-        steps = self._settings.run.steps
+    def _take_result(self, bus: Bus) -> int | None:
+        """End with the final model of the others; returns its step, or None where they have not finished."""
         # Local tensors stay as this worker has trained them.
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
         taken = final_model.take(bus, self._settings, self._setup.learner, self._setup.facts, restore)
+        steps = final_model.vote(bus, self._settings).step or self._settings.run.steps
         if (
             taken is None
             and (taken := unmarked_result.take(bus, self._setup, restore))
@@ -324,20 +359,24 @@ class Loop:
             # The leader of the study reads only what this version has left.
             self._post_result(steps, {}, is_needed=True, is_taken=True)
         if taken is None:
-            return False
+            return None
 
         self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
         if taken.alone_steps:
             unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
             self._log(f"worker {taken.giver} has trained {taken.alone_steps} of the {steps} {unit} alone")
         describe.write_files(self._setup, self._run_folder, is_first=False)
+        self._best.learn(bus, steps)
         with self._monitor.tracking(steps):
             self._monitor.evaluate(steps)
             self._monitor.draw(steps, is_for_run=False)
 
-        self._checkpoints.save(self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True))
+        self._checkpoints.save(
+            self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
+        )
+        self._best.take(bus, steps)
         self._company.note_taken(taken)
         with contextlib.suppress(BusError):
             final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(steps, {}))
         self._log(f"finished after {steps} steps and {self._trained_s:.1f} s")
-        return True
+        return steps

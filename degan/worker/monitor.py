@@ -18,9 +18,10 @@ import numpy as np
 import torch
 
 from degan import user_code
+from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import conditional, utility_of
-from degan.metrics.metric import score
+from degan.metrics.metric import Metric, on_validation, score
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.runtime.mode import Mode
 from degan.settings.schema.models import OwnTask
@@ -28,12 +29,13 @@ from degan.storage.artifacts.class_grid import class_grid
 from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.metrics import as_fields, is_custom, plain
+from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
 from degan.training.gan_pair import GanPair
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_whole
 from degan.utils.seeds import spawn_seed
 from degan.worker import describe
+from degan.worker.best_round import BestRound
 from degan.worker.progress import Moment
 from degan.worker.setup import Setup
 from degan.worker.trackers import Trackers
@@ -53,6 +55,7 @@ class Monitor:
     """The records of one incarnation. Only the main thread calls it.
 
     Args:
+        best: chooses after each evaluation.
         run: the run folder.
         log: called with one line for a person.
         report: called with the worker's progress after each step.
@@ -62,6 +65,7 @@ class Monitor:
         self,
         setup: Setup,
         mode: Mode,
+        best: BestRound,
         run: Path,
         log: Callable[[str], None],
         report: Callable[[Moment], None],
@@ -69,6 +73,7 @@ class Monitor:
     ):
         self._setup, self._settings, self._mode, self._run_folder = setup, setup.settings, mode, run
         self._log, self._report, self._evaluating = log, report, evaluating
+        self._best = best
         self._journal = Journal(run, setup.worker, log)
         self._trackers: Trackers
         self._next_picture_s = FIRST_PICTURE_S
@@ -130,16 +135,23 @@ class Monitor:
 
     # --- sync points --------------------------------------------------------------------------
 
+    def skip(self, step: int) -> None:
+        """At a sync point of which this worker has no model to show: the others must not wait for its figure."""
+        if step and self._is_due(step, self._settings.run.evaluate_every):
+            self._best.judge(step, None)
+
     def show(self, step: int) -> None:
-        """At a sync point: draw and evaluate where that is due, and call a person's own `at_sync`."""
+        """At a sync point: draw and evaluate where that is due, and call the user's `at_sync`."""
         run = self._settings.run
-        if self._has_own_view():
+        if not self._has_own_view():
+            self.skip(step)
+        else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
             with self._setup.learner.observed(self._setup.origin.is_thread):
                 if self._is_due(step, run.snapshot_every):
                     self.draw(step, is_for_run=self._mode.is_first())
                 if self._is_due(step, run.evaluate_every) and (step or SLOW_METRICS.isdisjoint(run.metrics)):
-                    self.evaluate(step)
+                    self.evaluate(step, is_candidate=step > 0)
 
         if (at_sync := user_code.callback()) is not None:
             worker = self._setup.worker
@@ -151,6 +163,14 @@ class Monitor:
                     "at_sync", at_sync, user_code.SyncPoint(step, worker, metrics, networks, self._journal.folder)
                 )
 
+    def show_early_end(self, step: int) -> None:
+        """Draw and evaluate the final model of a run that `run.patience` has ended."""
+        if self._has_own_view():
+            with self._setup.learner.observed(self._setup.origin.is_thread):
+                if self._settings.run.snapshot_every:
+                    self.draw(step, is_for_run=self._mode.is_first())
+                self.evaluate(step)
+
     def _has_own_view(self) -> bool:
         """Whether this worker measures and draws. Of a crowd with one model and one test part, some are enough."""
         is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
@@ -159,20 +179,41 @@ class Monitor:
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._settings.run.steps)
 
-    def evaluate(self, step: int) -> None:
-        """Measure the learner, and record its metrics."""
+    def _measure(self, is_candidate: bool) -> tuple[list[Metric], Metric | None]:
+        """The test metrics, and the validation figure if there is one."""
         learner, evaluator, shard = self._setup.learner, self._setup.evaluator, self._setup.shard
-        with self._evaluating():
+        metrics = []
+        if held_out.is_tested(self._settings, self._setup.found):
             metrics = [*learner.measure(evaluator.evaluate), *utility_of(learner, evaluator, shard)]
+        if isinstance(evaluator, TaskEvaluator):
+            return metrics, learner.measure(evaluator.validate) if is_candidate else None
+        return metrics, on_validation(metrics)
+
+    def evaluate(self, step: int, is_candidate: bool = False) -> None:
+        """Measure the learner, and record its metrics.
+
+        Args:
+            is_candidate: whether this step may become the best round.
+        """
+        evaluator, shard = self._setup.evaluator, self._setup.shard
+        with self._evaluating():
+            metrics, valid = self._measure(is_candidate)
+        if is_candidate:
+            self._best.judge(step, valid)
+        chosen = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
         for metric in metrics:
             name, seconds = plain(metric.name), round(metric.seconds, 3)
             self._journal.metric(
-                step, shard.drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details
+                step, shard.drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
             )
         self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
         self._tell_node()
-        if custom := [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]:
-            self._log(f"step {step:,}: {', '.join(custom)}")
+        figures = [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]
+        if valid is not None and is_candidate:
+            self._trackers.figures(step, {f"validation/{plain(valid.name)}": valid.value})
+            figures.append(f"validation {kind_of(valid.name).word} {valid.value:.4g}")
+        if figures:
+            self._log(f"step {step:,}: {', '.join(figures)}")
 
         # A new map, because another thread reads the old one.
         self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}

@@ -231,6 +231,10 @@ def _metric_text(fields: dict[str, Any]) -> str:
     return f"{kind.word} {fields[parts.family]:.4g}" + (f" ({remark})" if remark else "")
 
 
+# Figures of the training batches that have the name of a test metric.
+OF_TRAINING = {"accuracy": "train accuracy", "rmse": "train RMSE"}
+
+
 def text_of(fields: dict[str, Any]) -> str:
     """A progress line: `step 1,200 of 20,000  3.1 steps/s  1 h 41 min left  g_loss 0.71  peers 2 of 2`."""
     parts = [f"step {fields['step']:,} of {fields['steps']:,}"]
@@ -240,7 +244,7 @@ def text_of(fields: dict[str, Any]) -> str:
         parts.append(f"no new step for {duration(fields['idle_s'])}")
     if "stage" in fields:
         return f"{parts[0]}  {fields['stage']}"
-    parts += [f"{name} {value:.3g}" for name, value in fields["losses"].items()]
+    parts += [f"{OF_TRAINING.get(name, name)} {value:.3g}" for name, value in fields["losses"].items()]
     if "metric" in fields:
         parts.append(_metric_text(fields))
     parts += [f"{name} {value:.4g}" for name, value in fields.get("custom_metrics", {}).items()]

@@ -219,7 +219,7 @@ class Setup:
         """The facts about this worker's shard that its peers need."""
         return {"samples": len(self.shard), "histogram": self.counts[self.worker]}
 
-    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: float) -> Checkpoint:
+    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
         """A checkpoint with everything needed to continue from this step."""
         arrays, mode_values = mode_state
         optimiser = {

@@ -48,6 +48,7 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
         # The figures are those of the weights at hand, whatever the mark says.
         has_model = marked is not None and final_model.BOARD in marked.models
         models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
+        models = {**marked.models, **models} if marked is not None and has_model else models
 
     mine = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
     bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=mine)), final_model.STUDY_MARK_S)
@@ -73,5 +74,5 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
         else None,
         metrics={str(line.get("metric")): line for line in reached if number(line.get("value")) is not None},
-        verdict=msgspec.structs.replace(found, classes=[]) if found and found.step == step else None,
+        verdict=msgspec.structs.replace(found, classes=[], sites=[]) if found and found.step == step else None,
     )

@@ -10,12 +10,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from degan.errors import UsageError
+from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import conditional
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.reports import verdict_text
 from degan.runtime import baseline
+from degan.storage.runs import choice
 from degan.storage.runs import verdict as record
 from degan.storage.runs.verdict import Verdict
 from degan.training.gan_pair import GanPair
@@ -34,7 +36,7 @@ class _StoppedError(Exception):
 def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
     """After the loop has ended at `step`. The training is safe, so a failure here is a warning and no error."""
     settings, home = setup.settings, run / f"w{setup.worker}"
-    if not settings.run.baseline or step < settings.run.steps:
+    if not settings.run.baseline or step < choice.last_step(run, settings.run.steps):
         return
     next_line_s = 0.0
 
@@ -66,6 +68,9 @@ def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None
     learner, evaluator = setup.learner, setup.evaluator
     if reason := baseline.why_not(setup.settings, len(setup.classes), learner.sample_shape):
         return Verdict(step=step, why_not=reason)
+    # Forks and threads have the data of one reading; other workers may each have their own.
+    if held_out.has_one_shard(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
+        return Verdict(step=step, why_not=held_out.ONE_SHARD)
 
     judge = baseline.Judge(setup.settings, setup.worker, home, step, setup.shard, progress)
     if isinstance(learner, GanPair) and isinstance(evaluator, Evaluator):

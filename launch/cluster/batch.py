@@ -22,6 +22,7 @@ from types import FrameType
 import degan.settings
 from degan.errors import UsageError
 from degan.settings.loading import FILE as SETTINGS
+from degan.storage.runs import choice
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import read_lines
 from degan.utils import console
@@ -67,7 +68,9 @@ def _run(run: Path, words: list[str]) -> int:
         (meeting / f"{number}.ended").touch()
         _await([meeting / f"{other}.ended" for other in range(settings.workers)], PART_S)
         # A worker that is still starting does not listen to the signal, and has nothing to save.
-        has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < settings.run.steps
+        has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
+            run, settings.run.steps
+        )
         return UNFINISHED if has_ended_on_request else code
     finally:
         agent.end(str(home), is_done=False)

@@ -25,7 +25,7 @@ from degan.errors import UsageError, without_passwords
 from degan.reports.text import octets
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
-from degan.storage.runs import lock
+from degan.storage.runs import choice, lock
 from degan.storage.runs.folder import METRICS, STATS
 from degan.utils.atomic import write_whole
 from degan.utils.logs import EVENTS, LOG, Log
@@ -189,8 +189,9 @@ def _conclude(
     def gather() -> None:
         nonlocal is_done
         if any(row.record.lines for row in board.rows):
-            has_all_steps = all((row.record.step or 0) >= plan.experiment.run.steps for row in board.rows)
-            is_done = _gather(plan, hosts, folders, log) and has_all_steps
+            is_gathered = _gather(plan, hosts, folders, log)
+            last = choice.last_step(plan.out, plan.experiment.run.steps)
+            is_done = is_gathered and all((row.record.step or 0) >= last for row in board.rows)
             pages.verdict(plan.out, log)
 
     local.conclude(plan.go_on, plan.out, board, log, ending, gather, plan.code)

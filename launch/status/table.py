@@ -116,6 +116,10 @@ def _some(texts: list[str]) -> str:
     return ", ".join(texts[:3]) + (f", and {len(texts) - 3} more" if len(texts) > 3 else "")
 
 
+# Before the key of a principal metric, among the keys that columns need.
+MEASURED = "measured "
+
+
 def _number(title: str, key: str, text: Callable[[float], str], spare: int = 0, unless: str = "") -> Column:
     """The column of one key of the workers' statistics."""
     return Column(
@@ -130,7 +134,8 @@ def _measure(title: str, kind: metrics.Kind, of: Callable[[Measure], float | Non
         name = facts.principal(row.records)
         return known(of(facts.measure(row.records, name, row.worker)), short)
 
-    return Column(title, show, needs=kind.key, spare=spare, width=5)
+    # A classifier's statistics have a key `accuracy` too, which is that of its training batches.
+    return Column(title, show, needs=MEASURED + kind.key, spare=spare, width=5)
 
 
 def _beside(kind: metrics.Kind) -> Column:
@@ -138,7 +143,7 @@ def _beside(kind: metrics.Kind) -> Column:
     return Column(
         metrics.kind_of(kind.beside).word,
         lambda row: known(facts.measure(row.records, kind.beside, row.worker).last, short),
-        needs=kind.key,
+        needs=MEASURED + kind.key,
         spare=1,
         width=5,
     )
@@ -210,7 +215,7 @@ FINAL = (
     ),
     *BESIDE,
     MIXTURE,
-    *(Column("floor", _floor, needs=kind.key, spare=3) for kind in metrics.PRINCIPAL if kind.has_floor),
+    *(Column("floor", _floor, needs=MEASURED + kind.key, spare=3) for kind in metrics.PRINCIPAL if kind.has_floor),
     OFFENCES,
 )
 
@@ -220,7 +225,7 @@ def shown(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
     keys = {key for row in rows for key in row.record.line}
     if name := rows and facts.principal(rows[0].records):
         kind = metrics.kind_of(name)
-        keys.add(CUSTOM.key if metrics.is_custom(name) else kind.key)
+        keys.add(MEASURED + (CUSTOM.key if metrics.is_custom(name) else kind.key))
         columns = [replace(one, title=kind.word) if one.title == CUSTOM.word else one for one in columns]
     # These keys exist from the start, and have no meaning as long as they count nothing.
     for key, count_of in (("offences", facts.offences), ("dropped", facts.dropped)):
@@ -242,7 +247,12 @@ def remark(row: Row) -> str:
 
 def remarks(rows: Sequence[Row]) -> list[str]:
     """The remarks on the run's metrics, for below a table."""
-    return [text for row in rows[:1] for text in (remark(row), facts.searched(row.records)) if text]
+    return [
+        text
+        for row in rows[:1]
+        for text in (remark(row), facts.searched(row.records), *facts.basis_notes(row.records))
+        if text
+    ]
 
 
 def symptoms_of(rows: Sequence[Row]) -> list[symptoms.Symptom]:
@@ -304,7 +314,8 @@ def aligned(rows: Sequence[Row], columns: Sequence[Column] = FINAL, width: int =
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
     titles, lines = _grid(rows, widths(rows, shown(rows, columns)), width)
-    below = [*remarks(rows), *(symptom.sentence for symptom in symptoms_of(rows))]
+    chosen = [note for row in rows[:1] if columns is FINAL and (note := facts.best_note(row.records))]
+    below = [*remarks(rows), *chosen, *(symptom.sentence for symptom in symptoms_of(rows))]
     return "\n".join([*titles, *lines, *(textwrap.fill(text, width, break_on_hyphens=False) for text in below)])
 
 

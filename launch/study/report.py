@@ -14,7 +14,7 @@ from degan.reports.run_page import write_report
 from degan.settings import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import outgoing, provenance, sites
+from degan.storage.runs import choice, outgoing, provenance, sites
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils import console
 from degan.utils.logs import Log
@@ -73,9 +73,11 @@ def update(
     votes = sites.vote(found)
 
     model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
+    of_best = sites.vote(found, provenance.BEST)
+    best = model.with_name(f"{of_best.step:06d}") if of_best.step else None
     for stored in earlier.models_in(folder):
-        weights = _weights_of(stored)
-        if votes.seats and (stored != model or weights and not votes.accepts(settings, weights)):
+        weights, its_votes = _weights_of(stored), votes if stored == model else of_best
+        if votes.seats and (stored not in (model, best) or weights and not its_votes.accepts(settings, weights)):
             log.log(
                 f"the sites no longer agree on the model so far; it is in {earlier.put_model_aside(folder, stored)}"
             )
@@ -85,6 +87,8 @@ def update(
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.
     is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
+    named = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
+    is_settled = is_settled and named == of_best.step and (best is None or best.exists())
     if is_finished and has_model and not is_disputed and not is_settled:
         fetch_model()
 
@@ -102,6 +106,8 @@ def update(
         log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")
     if model.exists():
         log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
+        if best is not None and best.exists():
+            log.show(f"best model on the sites' validation data: that of step {of_best.step:,}; add --best to use it")
     elif not has_model:
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")
     elif not is_finished:

@@ -30,7 +30,7 @@ from degan.reports.text import duration, octets, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.schema.data import OF_SITES
-from degan.storage.runs import facts, lock, metrics, next_command
+from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_whole
@@ -292,7 +292,7 @@ def _row(folder: Path) -> list[str]:
         return [folder.name, "", "-", "-", "-", "-"]
     name = facts.principal(run) or ""
     values = [point.value for point in facts.curve(run, name)]
-    best = (min if metrics.is_lower_better(name) else max)(values, default=None)
+    best = point.value if (point := facts.best(run, name)) else None
     return [
         folder.name,
         word(name) if name else "",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from degan.reports.blocks import Block, Fold, Grid, Table
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.loose import as_list
-from degan.reports.text import count, dotted, percent
+from degan.reports.text import count, dotted, many, percent
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number, whole
@@ -78,7 +78,16 @@ def accuracies(run: Run) -> list[Block]:
         return []
     rows = [values for _, values in newest.values()]
     names = class_names(run, max(map(len, rows)))
-    matrix = Matrix([f"w{worker}" for worker in newest], names, by_place(rows), percent, darkest=1.0)
+    counts = [as_list(run.details.get("accuracy_by_class", {}).get(worker, {}).get("counts")) for worker in newest]
+    tips = {
+        (row, label): f"w{worker}, {name}: {percent(value)} of {many(whole(tested) or 0, 'test sample')}"
+        for row, worker in enumerate(newest)
+        for label, (name, value, tested) in enumerate(zip(names, rows[row], counts[row], strict=False))
+        if value is not None
+    }
+    if len(counts[0]) == len(names) and all(row == counts[0] for row in counts):
+        names = [f"{name} ({count(whole(tested) or 0)})" for name, tested in zip(names, counts[0], strict=True)]
+    matrix = Matrix([f"w{worker}" for worker in newest], names, by_place(rows), percent, darkest=1.0, tips=tips)
     step = max(step for step, _ in newest.values())
     return [matrix.table("Accuracy by class", f"The newest evaluation of each worker, up to step {count(step)}.")]
 

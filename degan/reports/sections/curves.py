@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from degan.reports import svg
-from degan.reports.assessment import best_of
 from degan.reports.blocks import Block, Figure, Grid, Heading
 from degan.reports.figures import figure, series_of
 from degan.reports.text import count, finite, pretty, short
@@ -43,11 +42,12 @@ def quality(run: Run) -> list[Block]:
         return [next(_of_steps(run), "No evaluation yet.")]
 
     points = facts.curve(run, name)
-    last, best = points[-1], best_of(name, points)
+    last, best = points[-1], facts.best(run, name)
     whose = "The worst worker has" if len(run.measures[name]) > 1 else "The model has"
     aside = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"
-    if finite(best.value) != finite(last.value):
-        aside += f"; the best was {short(best.value)} at step {count(best.step)}"
+    if best is not None and finite(best.value) != finite(last.value):
+        chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
+        aside += f"; the best was {short(best.value)} at step {count(best.step)} ({chosen})"
     return [replace(drawn, aside=f"{aside}{_beside(run, name)}. {drawn.aside}".strip())]
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import PurePath
 
 from degan.reports import verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.matrix import Matrix, by_place
-from degan.reports.text import count, percent
+from degan.reports.text import DASH, count, percent, title
 from degan.reports.verdict_text import Verdicts
 from degan.storage.runs.folder import Run
 
@@ -34,6 +35,36 @@ def summary(run: Run) -> list[Block]:
     return [table, Fold(f"All {count(len(verdicts))} workers", [Table(head, list(_rows(verdicts)), css="verdict")])]
 
 
+def across_sites(run: Run) -> list[Block]:
+    """Each site's lone model and the joint one, on the test data of every site."""
+    judged = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
+    first = next((verdict.overall for verdict in run.verdicts.values() if verdict.overall), None)
+    roots = run.experiment.data.site_roots if run.experiment else ()
+    if not judged or first is None or not roots:
+        return []
+    short = [PurePath(root).name for root in roots]
+    names = dict(enumerate(short if len(set(short)) == len(short) and all(short) else roots))
+    samples = {
+        site.worker: site.samples for verdict in judged.values() for site in verdict.sites if site.worker in names
+    }
+
+    def cells(values: dict[int, float | None]) -> list[str]:
+        return [DASH if (value := values.get(site)) is None else verdict_text.value(first, value) for site in samples]
+
+    alone = {worker: cells({site.worker: site.alone for site in one.sites}) for worker, one in judged.items()}
+    together = {worker: cells({site.worker: site.together for site in one.sites}) for worker, one in judged.items()}
+    rows: list[Row] = [[f"{names.get(worker, worker)} alone", *row] for worker, row in alone.items()]
+    if len(set(map(tuple, together.values()))) == 1:
+        rows.append([Cell("joint", is_strong=True), *next(iter(together.values()))])
+    else:
+        rows += [
+            [Cell(f"joint, at {names.get(worker, worker)}", is_strong=True), *row] for worker, row in together.items()
+        ]
+    head = ["model", *(f"{names[site]} ({count(number)})" for site, number in samples.items())]
+    aside = f"{title(verdict_text.word(first))} of each model on each site's test samples, whose number is in brackets."
+    return [Table(head, rows, "Across sites", aside)]
+
+
 def by_class(run: Run) -> list[Block]:
     """Both accuracies of each class. They have no intervals, so they stay folded."""
     names: list[str] = []
@@ -58,7 +89,7 @@ def _rows(verdicts: Verdicts) -> Iterator[Row]:
         yield [
             Cell(
                 f"{title}: {own}" if own else title,
-                tip=f"{count(each.samples)} test samples",
+                tip=verdict_text.basis(each),
                 css="own" if own else "",
             ),
             verdict_text.value(each, each.alone),

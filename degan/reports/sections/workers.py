@@ -104,6 +104,8 @@ def _notes(run: Run, names: list[str]) -> Iterator[str]:
         yield from filter(None, (kind.note, kind.caution))
     if any(facts.floor(run, name) is not None for name in names):
         yield "A floor is the value that real samples score."
+    yield from (f"{note[:1].upper()}{note[1:]}." for note in filter(None, [facts.best_note(run)]))
+    yield from (f"{note}." for note in facts.basis_notes(run))
     if searched := facts.searched(run):
         yield f"{searched.capitalize()}."
     for name in names:

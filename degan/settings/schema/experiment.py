@@ -32,8 +32,9 @@ from degan.settings.schema.models import (
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.gossip import Gossip, NoNoise
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.settings.schema.modes.one_shot import OneShot
+from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.run import Run
 
@@ -233,6 +234,12 @@ class Experiment(Settings, frozen=True, kw_only=True):
         warm_up = self.optimiser.warm_up
         if warm_up >= self.run.steps:
             raise SettingsError(f"optimiser.warm_up: {warm_up} steps, but the run ends after {self.run.steps}")
+        if self.run.patience and not self.run.evaluate_every:
+            raise SettingsError("run.patience: counts evaluations, and run.evaluate_every is 0; set it above 0")
+        has_noise = isinstance(self.mode, Gossip) and not isinstance(self.mode.noise, NoNoise)
+        if self.run.patience and (has_noise or isinstance(self.mode, Cellular | AtTheEnd)):
+            why = "with mode.noise no figure leaves" if has_noise else "in this mode the workers have no common model"
+            raise SettingsError(f"run.patience: the workers cannot agree on an early end, because {why}; leave it out")
         if self.keep_local and isinstance(self.mode, Cellular | OneShot):
             raise SettingsError(
                 f"keep_local: mode {self.mode.__struct_config__.tag} sends whole networks and averages none; "

@@ -32,6 +32,7 @@ from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import STORED_STUDY
 from degan.storage.artifacts.upgrade import upgrade
+from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_in
 from degan.training.names import CLASSIFIER
@@ -220,16 +221,20 @@ class Checkpoints:
             return False
 
     def best_step(self) -> int | None:
-        """The step with the best samples (the lowest `score` among the values); None where none has a score.
+        """The step of the best checkpoint; None where there is none.
+
+        It is the round that was chosen on validation data, and without such data the one with the lowest `score`.
 
         Raises:
             UsageError: a file may not be read.
         """
-        scores = {}
-        for step in self.steps():
+        scores, steps = {}, self.steps()
+        for step in reversed(steps):
             try:
-                manifest = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))
-                scores[step] = float(manifest["values"]["score"])
+                values = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))["values"]
+                if (chosen := choice.of_checkpoint(values).best) is not None:
+                    return chosen if chosen in steps else None
+                scores[step] = float(values["score"])
             except PermissionError as error:
                 raise _unreadable(error) from None
             except (OSError, ValueError, KeyError, TypeError, AttributeError):

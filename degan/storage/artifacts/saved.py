@@ -22,7 +22,7 @@ from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
 from degan.storage.artifacts.learner_state import below, load_tensors
-from degan.storage.runs import named_classes
+from degan.storage.runs import choice, named_classes, sites
 from degan.training.learner import State
 from degan.training.names import CLASSIFIER, MIXTURE
 from degan.training.random_generators import seeded
@@ -110,7 +110,7 @@ class Saved:
         """Read the newest whole checkpoint of a worker (of the lowest that has one, if None).
 
         Args:
-            best: read the checkpoint with the best samples instead of the newest one.
+            best: read the checkpoint of the best round instead of the newest one.
 
         Raises:
             UsageError: no run folder, or no checkpoint in it.
@@ -125,7 +125,7 @@ class Saved:
                 return saved
         whose = "any worker" if worker is None else f"worker {worker}"
         if best:
-            raise UsageError(f"{run} has no checkpoint of {whose} that was evaluated; see run.evaluate_every")
+            raise UsageError(f"{run} has no best checkpoint of {whose}: {_why_no_best(run, settings, worker)}")
         raise UsageError(f"{run} has no checkpoint of {whose} yet; is the run still starting?")
 
     @classmethod
@@ -275,6 +275,21 @@ class Saved:
         if self.settings.model is None:
             return evaluate(self.network)
         return evaluate(lambda count: self.sample(count, random))
+
+
+def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
+    if not settings.run.evaluate_every:
+        return "nothing was evaluated; see run.evaluate_every"
+    if not settings.run.keep_best:
+        return "run.keep_best is off"
+    homes = run.glob("w[0-9]*") if worker is None else [run / f"w{worker}"]
+    if record := next((one for one in map(choice.read, homes) if one and one.choice.best), None):
+        return (
+            f"it was away at the best step, {record.choice.best}; repeat its command to get that model from the others"
+        )
+    if sites.read(run) is not None:
+        return "no site has named a best round, which needs validation data; set data.validation: 0.1 in the study"
+    return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"
 
 
 def _described(shape: tuple[int, ...]) -> str:

@@ -104,5 +104,5 @@ def read(home: Path) -> Record | None:
 
 def last_step(run: Path, steps: int) -> int:
     """The step at which a run ends: `steps`, unless `run.patience` has ended it earlier."""
-    record = next(filter(None, (read(file.parent) for file in sorted(run.glob(f"w[0-9]*/{FILE}")))), None)
-    return record and record.choice.ended or steps
+    records = filter(None, (read(file.parent) for file in run.glob(f"w[0-9]*/{FILE}")))
+    return max((one.choice.ended for one in records if one.choice.ended), default=steps)

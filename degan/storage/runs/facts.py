@@ -16,7 +16,7 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
@@ -105,7 +105,10 @@ def ends(samples: Iterable[Sample]) -> tuple[float | None, float | None]:
 
 
 class Measure(NamedTuple):
-    """A worker's first, last and best finite value of a metric, and the step of the best."""
+    """A worker's first, last and best finite value of a metric, and the step of the best.
+
+    The best is that of the round chosen on validation data, and without such data the best test value.
+    """
 
     first: float | None
     last: float | None
@@ -119,8 +122,43 @@ def measure(records: Records, name: str | None, worker: int) -> Measure:
     known = [(step, value) for step, value in sorted(at.items()) if value is not None]
     if not known:
         return Measure(None, None, None, None)
-    best = (min if metrics.is_lower_better(name or "") else max)(known, key=lambda item: item[1])
-    return Measure(known[0][1], known[-1][1], best[1], best[0])
+    step = records.best_steps.get(worker)
+    if step is None:
+        step = (min if metrics.is_lower_better(name or "") else max)(known, key=lambda item: item[1])[0]
+    return Measure(known[0][1], known[-1][1], at.get(step), step)
+
+
+def best(run: Run, name: str) -> Point | None:
+    """The point of `curve` at the run's best round, in the sense of `Measure`; None where there is none."""
+    points, pick = curve(run, name), min if metrics.is_lower_better(name) else max
+    if not run.best_steps:
+        return pick(points, key=lambda point: point.value, default=None)
+    # Workers that train alone each choose for themselves, and the curve is that of the worst.
+    chosen = [measure(run, name, worker) for worker in run.best_steps]
+    values = [(one.best, one.best_step) for one in chosen if one.best is not None]
+    value, step = (max if pick is min else min)(values, default=(None, None))
+    return next((replace(point, value=value) for point in points if point.step == step and value is not None), None)
+
+
+def best_note(records: Records) -> str:
+    """How the best value of the principal metric was chosen; "" where there was no choice."""
+    if records.best_steps:
+        return "the best is the test value of the step that was best on validation data"
+    if any(len(steps) > 2 for steps in records.measures.get(principal(records) or "", {}).values()):
+        return "the best is chosen on the test data, so it is optimistic; set data.validation"
+    return ""
+
+
+def basis_notes(records: Records) -> list[str]:
+    """A sentence for each metric that is not of all test cases, or only a mean of batches."""
+    notes = []
+    for name, lines in records.details.items():
+        word, left_out = metrics.kind_of(name).word, max(whole(one.get("left_out")) or 0 for one in lines.values())
+        if any(one.get("mean_of_batches") is True for one in lines.values()):
+            notes.append(f"{word} is a mean of batches, not its value on the whole test part; the log has the fix")
+        elif left_out and name != "loss":
+            notes.append(f"{word} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
+    return notes
 
 
 def span(records: Records, name: str) -> list[float]:

@@ -23,8 +23,8 @@ from urllib.parse import urlsplit
 from degan.errors import UsageError, without_passwords
 from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
+from degan.storage.runs import choice, sites, verdict
 from degan.storage.runs import images as pictures
-from degan.storage.runs import sites, verdict
 from degan.storage.runs.attacks import FILE as ATTACKS
 from degan.storage.runs.attacks import Finding, read_findings
 from degan.storage.runs.feed import Feed
@@ -135,7 +135,8 @@ class Run(Records):
     @property
     def planned_steps(self) -> int | None:
         """How many steps the run should have."""
-        return self.experiment.run.steps if self.experiment else self._of_run("steps")
+        steps = self.experiment.run.steps if self.experiment else self._of_run("steps")
+        return choice.last_step(self.folder, steps) if steps and self._of_run("patience") else steps
 
     @property
     def log_every(self) -> int:
@@ -221,6 +222,7 @@ class RunReader:
         workers = {index: Worker(index) for index in named} | feed.records.workers
         run.workers = dict(sorted(workers.items()))
         run.measures, run.lists = feed.records.measures, feed.records.lists
+        run.best_steps, run.details = feed.records.best_steps, feed.records.details
         run.unreadable |= {str(path.relative_to(folder)): count for path, count in feed.unreadable.items()}
         if homes:
             run.absent = {index: _address(run, index) for index in named if index not in homes}

@@ -242,6 +242,16 @@ def _leaves_final(settings: Experiment) -> bool:
     return (has_student or isinstance(mode, PartialExchange | Gossip | InRounds)) and settings.bus.keep_result_h > 0
 
 
+def _chooses_together(settings: Experiment) -> bool:
+    """Whether the workers may choose a common best round; a site may have a validation part that no setting names."""
+    may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in OF_SITES
+    return (
+        isinstance(settings.mode, PartialExchange | Gossip | InRounds)
+        and may_validate
+        and settings.run.evaluate_every > 0
+    )
+
+
 def _final(settings: Experiment) -> list[str]:
     if isinstance(settings.mode, OneShot):
         return ["the student, if it trains one, for the leader of the study"]
@@ -342,6 +352,19 @@ KINDS = (
         WithNoise.DERIVED,
         details=_final,
         kept="the final model",
+    ),
+    Kind(
+        ("validation",),
+        "with validation data, after each evaluation: its main metric on that data, and the number of cases",
+        "partial exchange; a graph; rounds",
+        _chooses_together,
+    ),
+    Kind(
+        ("best",),
+        "with validation data, the model of the best round, as the final one",
+        "the same; not with `bus.keep_result_h: 0` or `run.keep_best: false`",
+        lambda settings: _chooses_together(settings) and settings.bus.keep_result_h > 0 and settings.run.keep_best,
+        kept="the model of the best round",
     ),
     Kind(
         ("samples",),

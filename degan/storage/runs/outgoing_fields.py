@@ -28,9 +28,12 @@ from degan.storage.runs.outgoing import has_noise
 OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped_from", "g_parent", "mixture")
 # The fields of a line of statistics that do not depend on the data.
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
-OF_METRIC = ("step", "worker", "images", "metric", "value", "seconds", "better", "ranks", "part", "cases", "patients")
+OF_METRIC = (
+    *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks"),
+    *("cases", "patients", "left_out", "mean_of_batches", "best_step"),
+)
 # With the kind `by_class`, also these.
-OF_METRIC_BY_CLASS = ("classes",)
+OF_METRIC_BY_CLASS = ("classes", "counts")
 
 
 def news_of(news: bytes, kinds: Collection[str]) -> bytes:
@@ -79,8 +82,8 @@ OF_REPORT = {
     "samples": "samples",
     "verdict": "verdict",
 }
-OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "seeds")
-OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better")
+OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "seeds", "best_batches")
+OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 
 
 def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

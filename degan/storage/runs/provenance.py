@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
@@ -28,6 +29,8 @@ from degan.storage.runs.verdict import Count
 
 # The board of the final model.
 RESULT = "result"
+# The boards of the best round's model, and of the figures by which it is chosen.
+BEST, VALIDATION = "best", "validation"
 # These may change without making an earlier result that of another experiment.
 FREE = (
     *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
@@ -214,6 +217,12 @@ class Vote(NamedTuple):
 
     def __str__(self) -> str:
         return "; ".join(f"{', '.join(seats)}: weights {model.weights}" for (model, _), seats in self.seats.items())
+
+    @property
+    def step(self) -> int | None:
+        """The step that most sites name; None where none names a model."""
+        named = [self.agreed] if self.agreed else [model for model, seats in self.seats.items() for _ in seats]
+        return statistics.mode(model.step for model, _ in named) if named else None
 
     def accepts(self, settings: Experiment, weights: str) -> bool:
         """Whether these weights may stand for the result."""

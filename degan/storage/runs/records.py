@@ -254,12 +254,15 @@ class Records:
     """The lines of all workers.
 
     `measures` holds metrics.jsonl: metric -> worker -> step -> value; `lists` the same for metrics whose value is a
-    list, such as one number for each class.
+    list, such as one number for each class. `details` has the newest line of each metric by worker, and `best_steps`
+    the round that each worker has chosen on validation data.
     """
 
     workers: dict[int, Worker] = field(default_factory=dict)
     measures: dict[str, dict[int, dict[int, float | None]]] = field(default_factory=dict)
     lists: dict[str, dict[int, dict[int, list[float | None]]]] = field(default_factory=dict)
+    details: dict[str, dict[int, Line]] = field(default_factory=dict)
+    best_steps: dict[int, int] = field(default_factory=dict)
 
     def add_metric(self, line: Line) -> bool:
         """Add a line of metrics.jsonl; False if the line has no step."""
@@ -269,6 +272,9 @@ class Records:
         if worker is not None and isinstance(name, str):
             name, value = metrics.name_in(line), line.get("value")
             self.workers.setdefault(worker, Worker(worker))
+            self.details.setdefault(name, {})[worker] = line
+            if (best := whole(line.get("best_step"))) is not None:
+                self.best_steps[worker] = best
             if isinstance(value, list):
                 self.lists.setdefault(name, {}).setdefault(worker, {})[step] = [number(each) for each in value]
             else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -78,9 +77,7 @@ def vote(found: Sequence[Site], board: str = provenance.RESULT) -> Vote:
 
 def final_step(found: Sequence[Site], settings: Experiment, board: str = provenance.RESULT) -> int:
     """The step of the model on a board, which most sites name."""
-    votes = vote(found, board)
-    named = [votes.agreed] if votes.agreed else [model for model, seats in votes.seats.items() for _ in seats]
-    return statistics.mode(model.step for model, _ in named) if named else settings.run.steps
+    return vote(found, board).step or settings.run.steps
 
 
 def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:

@@ -1,0 +1,85 @@
+"""The data on which `degan evaluate` measures a model: the run's own test part, or all of data that it has never seen.
+
+The run's records decide, not the folder's name: its digests, and the digest of each image that a worker has trained on.
+The data's classes are matched with the model's by name.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from degan.data import history
+from degan.data.sources import dataset
+from degan.errors import UsageError
+from degan.settings.schema.data import OF_SITES, RunData
+from degan.settings.schema.experiment import Experiment
+from degan.storage.artifacts.saved import Saved
+from degan.storage.runs.folder import DATA, worker_folders
+from degan.storage.runs.lines import read_object
+
+
+class Chosen(NamedTuple):
+    """The settings with which the data is read.
+
+    Attributes:
+        is_unseen: of external data, whether each sample is new to the run; None where all are, or nobody can tell.
+        notes: what the user must know of the choice.
+    """
+
+    settings: Experiment
+    is_unseen: np.ndarray | None = None
+    notes: tuple[str, ...] = ()
+
+
+def choose(run: Path, settings: Experiment, saved: Saved, part: str | None) -> Chosen:
+    """The data for one model; `part` is that of `--part`. Raises UsageError: it cannot be read, or does not fit."""
+    if settings.data.name not in OF_SITES:
+        if part == "all":
+            raise UsageError(f"--part all: is for a folder or a custom dataset, not {settings.data.name}; leave it out")
+        return Chosen(settings)
+
+    homes = worker_folders(run).values()
+    records = [record for home in homes if (record := read_object(home / DATA))]
+    try:
+        found = dataset(settings.data).record(settings.data.name)
+    except UsageError:
+        # Such as a folder with a test part alone.
+        found = None
+    digests = {saved.data_digest, *(record.get("digest") for record in records)}
+    if found is not None and part != "all" and (part is not None or found.digest in digests):
+        return Chosen(settings if found.digest == saved.data_digest else _with_classes(settings, saved))
+
+    external = _with_classes(settings, saved, external=True)
+    whole = dataset(external.data)
+    notes = whole.record(settings.data.name).warnings
+    notes = tuple(note for note in notes if note.startswith(("labels that", "data.label_map")))
+    trained = [one.trained for one in map(history.of_home, homes) if one is not None]
+    if whole.history is None or not trained:
+        if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
+            return Chosen(_with_classes(settings, saved))
+        unknown = "the run has no record of its training samples; if it has trained on these, add --part test"
+        return Chosen(external, None, (*notes, unknown))
+
+    contents = whole.history.training_contents(len(whole.read("train")))
+    if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in trained):
+        # The run's own data, which has grown or changed.
+        return Chosen(_with_classes(settings, saved))
+    is_unseen = ~np.isin(contents, list(set().union(*trained)))
+    if not is_unseen.any():
+        raise UsageError(f"data.root: the run has trained on all {len(contents):,} samples here; name other data")
+    seen = [f"{(~is_unseen).sum():,} samples are left out, because the run has trained on them"] * (not is_unseen.all())
+    return Chosen(external, is_unseen, (*notes, *seen))
+
+
+def _with_classes(settings: Experiment, saved: Saved, external: bool = False) -> Experiment:
+    """The settings that read the data into the model's classes and channels."""
+    values = msgspec.structs.asdict(settings.data) | {"external": external}
+    if saved.class_names and saved.sample_shape:
+        values["classes"] = saved.class_names
+    if settings.data.name == "folder" and saved.sample_shape[:1] in ((1,), (3,)):
+        values["channels"] = saved.sample_shape[0]
+    return msgspec.structs.replace(settings, data=RunData(**values))
