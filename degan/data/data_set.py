@@ -64,7 +64,8 @@ class DataSet:
         train, test = self.read("train"), self.read("test")
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()
-        most_lost = self.left_out.most_lost(self.files or len(train) + len(test) + len(self.valid or ()))
+        used = self.files or len(train) + len(test) + len(self.valid or ())
+        most_lost = self.left_out.most_lost(used, are_masks_guessed="masks" in self.proposed)
         return Found(
             data=name,
             root="" if self.root is None else shown(self.root),

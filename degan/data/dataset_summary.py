@@ -21,12 +21,13 @@ OUTSIDE = "image outside of a class folder"
 UNLISTED = "image without a label"
 NO_PART = "image without train, val or test in the split column"
 UNREADABLE = "DICOM or NIfTI file that cannot be read"
-# Those that the user has not asked for, each with its fix.
+# Those that the user has not asked for, each with its fix; masks only where they are guessed.
 LOSSES = {
     UNDECLARED: "map their labels to classes, or to null, with data.label_map",
     OUTSIDE: "sort them into classes, or name them in data.exclude; data.label_column: none takes them all",
     UNLISTED: "add them to the label list, or name them in data.exclude",
     NO_PART: "give them a part, name them in data.exclude, or set data.part_column: none",
+    MASK: "confirm or correct that guess with data.masks",
     UNREADABLE: "replace them, or name them in data.exclude",
 }
 
@@ -40,9 +41,11 @@ class LeftOut(dict[str, tuple[int, str]]):
             count, example = self.get(reason) or (0, shown(paths[0]))
             self[reason] = count + len(paths), example
 
-    def most_lost(self, used: int) -> str:
+    def most_lost(self, used: int, are_masks_guessed: bool) -> str:
         """A sentence with the fix if more images than `used` are left out unasked; else ""."""
-        lost = {reason: self[reason][0] for reason in LOSSES if reason in self}
+        lost = {
+            reason: self[reason][0] for reason in LOSSES if reason in self and (reason != MASK or are_masks_guessed)
+        }
         if sum(lost.values()) <= used:
             return ""
         reason, count = max(lost, key=lost.__getitem__), sum(lost.values())

@@ -128,12 +128,22 @@ def inherited(data: Data, before: History | None) -> list[str]:
     return sorted({content for home in homes if (one := _read(home / FILE)) for content in one.trained})
 
 
+def ancestor_without_history(data: Data, root: Path) -> tuple[str, int] | None:
+    """As `first_release`, of the run that `init_from` names, if it has read this folder and kept no history."""
+    home = None if data.is_external else _home(_ancestor(data), data)
+    summary = None if home is None or (home / FILE).exists() else _summary(home)
+    if home is None or summary is None or summary.data != data.name or Path(summary.root).resolve() != root.resolve():
+        return None
+    return summary.digest, (home / _SUMMARY).stat().st_mtime_ns
+
+
 def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
     """The classes of a run that has checkpoints, but is older than any record of its data; None for another run."""
     if not isinstance(data, RunData) or not data.history:
         return None
     run = _run_of(Path(data.history))
-    if any(run.glob(f"w[0-9]*/{_SUMMARY}")) or not any(run.glob("w[0-9]*/checkpoints/[0-9]*")):
+    workers = "w[0-9]*" if run == Path(data.history) else Path(data.history).name
+    if any(run.glob(f"{workers}/{_SUMMARY}")) or not any(run.glob(f"{workers}/checkpoints/[0-9]*")):
         return None
     try:
         return tuple(json.loads((run / _SHARDS).read_bytes())["classes"])

@@ -12,7 +12,7 @@ import msgspec
 from degan.errors import SettingsError, UsageError
 from degan.settings import algorithms, code_option, redis_urls, seats, yaml_text
 from degan.settings.renamed import renamed_blocks, renamed_override
-from degan.settings.schema.data import OF_FILES, OF_SITES, Data
+from degan.settings.schema.data import OF_FILES, OF_SITES, Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.validation import converted, field_types, shown, tagged
 from degan.settings.yaml_text import parse
@@ -187,6 +187,14 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
     mode = experiment.mode
     own = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
     return build({**yaml_text.parse(dump(experiment), "the settings"), **values}, own=own)
+
+
+def for_sites(experiment: Experiment) -> Experiment:
+    """The experiment without what only describes the organiser's own files, where each site has others."""
+    if not isinstance(experiment.data.split, Own):
+        return experiment
+    data = msgspec.structs.replace(experiment.data, masks=None, part_folders=None, file_column=None, part_column=None)
+    return msgspec.structs.replace(experiment, data=data)
 
 
 def agreed(experiment: Experiment) -> dict[str, Any]:

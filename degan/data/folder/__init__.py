@@ -4,7 +4,7 @@
 | --- | --- |
 | `tree` | lists the files below the root, and counts what is no picture |
 | `masks`, `patterns` | take out the segmentation masks; match `data.masks` and `data.exclude` |
-| `layout`, `part_names` | find the parts and the classes among the folders |
+| `layout` | finds the parts and the classes among the folders |
 | `label_lists`, `tables` | read the labels, the patients and the split that lie beside the pictures |
 | `patients` | says whose each image is |
 | `released_rules` | guesses what no setting says; frozen |

@@ -23,8 +23,7 @@ import msgspec
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
-from degan.data.folder.part_names import role
-from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES
+from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES, role
 from degan.data.folder.tables import Table
 from degan.data.folder.tree import File, Folder, stem_of
 from degan.data.guesses import Guesses, line
@@ -42,6 +41,7 @@ ALL = "all"
 PIECE = re.compile("[0-9]{5}")
 STYLEGAN = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
+_NOT_USED = "a list is not used, although it may name patients or parts (data.exclude hides it)"
 # The uses of a column, each with its setting and with the plain titles that need none.
 _KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
 _STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
@@ -89,15 +89,7 @@ class Lists:
     def classes(self, folder: Folder) -> list[Folder]:
         """The images below `folder` as one folder for each label; [] where no list sorts them."""
         classes = by_label(folder, self.labels)
-        # A list that repeats the class folders, by their names or by numbers, leaves them their names.
-        folders = {frozenset(inner.pictures()): inner.name for inner in folder.filled if len(classes) > 1}
-        names = [folders.get(frozenset(each.files)) for each in classes]
-        if len(folders) == len(classes) and all(
-            name is not None and (each.name == name or each.name.isdecimal() and not re.search(r"\d", name))
-            for each, name in zip(classes, names, strict=True)
-        ):
-            return []
-        return classes
+        return [] if released_rules.repeats_folders(classes, folder) else classes
 
     def leave_out_unused(self) -> None:
         """Count the lists that sort no images, once all classes are known."""
@@ -210,7 +202,7 @@ class LabelLists(Lists):
         """Warn of a list beside folders that nothing says to hold labels. Raises `error` for another one."""
         if has_labels or len(place.filled) < 2 or self._named or self._data.file_column:
             raise error
-        self._guesses.warn(f"a list is not used, although it may name labels, patients or parts: {error}")
+        self._guesses.warn(f"{_NOT_USED}: {error}")
 
     def _pass_over(self, unclear: Unclear) -> None:
         """Go on without a list, or without its labels."""
@@ -218,14 +210,14 @@ class LabelLists(Lists):
         if self._wants_labels:
             self.unclear.append(unclear)
         else:
-            self._guesses.warn(f"a list is not used, although it may name patients or parts: {unclear.error}")
+            self._guesses.warn(f"{_NOT_USED}: {unclear.error}")
 
     def _file_column(self, table: Table, path: str, index: Index, labels: Sequence[int]) -> int | None:
         def matches(column: int) -> int:
             return index.count([row[column] for row in table.rows])
 
         if (name := self._data.file_column) is not None:
-            if not _titled(table, name):
+            if not _titled(table, name) and not labels:
                 return None
             self._has_file_column = True
             return next(filter(matches, [_named_column(table, "file_column", name)]), None)
@@ -257,7 +249,8 @@ class LabelLists(Lists):
     def _patient_column(self, table: Table, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
-            return None
+            # Only for the warning about patients in two parts.
+            return next((column for column in table.named(_STANDARD["patients"]) if column != labels), None)
         if name is not None and (columns := _titled(table, name)):
             return columns[0]
         if name is not None and tables.plain(name) not in PATIENTS:
@@ -287,14 +280,15 @@ class LabelLists(Lists):
             try:
                 self._use(use, Column(path, table.titles[column], _values(table, use, column, found, known)), known)
             except DataError as error:
-                if use in self._named or self._data.label_file:
+                if use in self._named or self._data.label_file and use == "labels":
                     raise
                 self._do_without(use, error, index.place)
-        if "labels" in columns:
+        if "labels" in columns and self.labels:
             self._left_out.add(MISSING, *(row[file] for row, paths in found if not paths and row[columns["labels"]]))
 
+        of_other_use = (file, *columns.values(), *table.named((*LABELS, *DIAGNOSES, *released_rules.SPLITS)))
         for column, title in enumerate(table.titles):
-            if title and column not in (file, *columns.values()) and self._data.group_by is None:
+            if title and column not in of_other_use and self._data.group_by is None:
                 values = {image: row[column] for row, paths in found if row[column] for image in paths}
                 if len(set(values.values())) < len(values):
                     self.others.append(Column(path, title, values))
@@ -310,6 +304,8 @@ class LabelLists(Lists):
             guess = f"the column {shown(column.title)} of {shown(column.path)} is taken for {_MEANINGS[use]}"
             self._guesses.note(guess, key, column.title, f"if not, name another, or write {line(key, NONE)}")
         known |= column.values
+        if use == "patients" and self._data.group_by in (FOLDER, NONE):
+            return
         self.used.setdefault(column.path, []).append(use if title in ("label", "split") else named_use(use, column))
 
     def _do_without(self, use: str, error: DataError, place: Folder) -> None:

@@ -23,7 +23,7 @@ from degan.data.extras import BY_CODE
 from degan.data.folder import first_release, masks
 from degan.data.folder.first_release import FirstLists
 from degan.data.folder.label_lists import ALL, LabelLists, Lists
-from degan.data.folder.part_names import BETWEEN_WORDS, TESTS, TRAINS, WORDS, roles
+from degan.data.folder.released_rules import BETWEEN_WORDS, TESTS, TRAINS, WORDS, roles
 from degan.data.folder.tree import File, Folder, names_a_file
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules

@@ -12,6 +12,7 @@ from degan.data.folder.label_lists import ALL, MISSING, PIECE
 from degan.data.folder.layout import OTHERS, Layout
 from degan.data.folder.parts import Parts
 from degan.data.folder.tree import File, Folder
+from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.pixels import WIDE, Scale, scale_of
 from degan.settings.schema.data import Data
@@ -54,7 +55,9 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
             yield f"{count:,} {problem} ({example})"
 
     names = (os.path.basename(picture.file.path) for picture in parts.pictures)
-    if all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
+    if layout.rules == Rules.WITHOUT_LISTS:
+        yield "this run began before degan read label lists, so its folders stay the classes"
+    elif all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
         yield f"{few(classes)} are folders of StyleGAN's dataset_tool, and no classes; copy its dataset.json, too"
 
     alike = {name.casefold(): name for name in classes}

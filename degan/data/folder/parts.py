@@ -7,6 +7,7 @@ initial weights have trained on is never tested (`degan.data.overlap`).
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -58,7 +59,8 @@ class Parts:
         matches: of each picture in the run's history.
         origin: where the parts come from, for the user.
         patients: of each image; "" where nothing names one.
-        contents: the digest of each image; where it is not known yet, a text that no other image has.
+        contents: the digest of each image, as a history has it; while it is not known, a text that no other one has.
+        pixels: the same, but equal for all copies of an image.
         warnings: one sentence each.
     """
 
@@ -69,6 +71,7 @@ class Parts:
     origin: str
     patients: list[str]
     contents: list[str]
+    pixels: list[str]
     warnings: list[str] = field(default_factory=list)
 
     def of(self, is_test: bool) -> list[Picture]:
@@ -89,7 +92,7 @@ class Parts:
 
     def joined(self, groups: Sequence[bytes]) -> list[bytes]:
         """The groups of the images, of which those with copies of one image are one."""
-        return overlap.joined(groups, self.contents, {group for group in groups if group.startswith(b"\0")})
+        return overlap.joined(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
 
     def without(self, is_left_out: Sequence[bool]) -> Parts:
         """The other samples."""
@@ -100,6 +103,7 @@ class Parts:
             matches=self.matches._replace(entries=overlap.others(self.matches.entries, is_left_out)),
             patients=overlap.others(self.patients, is_left_out),
             contents=overlap.others(self.contents, is_left_out),
+            pixels=overlap.others(self.pixels, is_left_out),
         )
 
 
@@ -213,17 +217,14 @@ class Divider:
             )
             parts.warnings += warnings
             if self.layout.rules == Rules.CURRENT:
-                parts = _without_copies(parts, parts.is_test, overlap.trained(parts.contents, parts.is_test), left_out)
+                parts = _without_copies(parts, parts.is_test, overlap.trained(parts.pixels, parts.is_test), left_out)
         used = self.layout.lists.used
         parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
 
-        tested = [content for content, is_one in zip(parts.contents, parts.is_test, strict=True) if is_one]
-        parts.warnings += overlap.warnings(
-            tested, overlap.trained(parts.contents, parts.is_test), self.inherited, "test"
-        )
-        in_headers = self.patients.in_headers([picture.file for picture in parts.pictures], facts)
+        parts.warnings += self._seen(parts, parts.is_test, parts, "test")
+        named = self.patients.named([picture.file for picture in parts.pictures], facts)
         parts.warnings += overlap.of_patients(parts.patients, parts.is_test) or overlap.of_patients(
-            in_headers, parts.is_test
+            named, parts.is_test
         )
         if any(parts.patients) and not all(parts.patients):
             count = parts.patients.count("")
@@ -235,9 +236,10 @@ class Divider:
     ) -> Parts:
         """The frames of the data's own validation part, as samples without a test part."""
         valid = self._undivided(files, facts, left_out)
-        valid = _without_copies(valid, [True] * len(valid.pictures), self.inherited.union(parts.contents), left_out)
-        trained = overlap.trained(parts.contents, parts.is_test)
-        valid.warnings += overlap.warnings(valid.contents, trained, self.inherited, "validation")
+        valid = _without_copies(
+            valid, [True] * len(valid.pictures), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
+        )
+        valid.warnings += self._seen(valid, [True] * len(valid.pictures), parts, "validation")
         for name, is_test in (("training", False), ("test", True)):
             others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
             if shared := sum(patient in others for patient in valid.patients):
@@ -247,8 +249,19 @@ class Divider:
                 )
         return valid
 
+    def _inherited_pixels(self, parts: Parts) -> set[str]:
+        return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in self.inherited}
+
+    def _seen(self, samples: Parts, is_measured: Sequence[bool], parts: Parts, name: str) -> list[str]:
+        """The warnings about measured samples that this run, or its initial weights, train on."""
+        measured = list(itertools.compress(samples.pixels, is_measured))
+        trained = overlap.trained(parts.pixels, parts.is_test)
+        return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
+
     def _undivided(self, files: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
         pictures = _frames(files, facts, left_out)
+        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in pictures]
+        of_files = [facts[one.file].pixels if one.file in facts else "" for one in pictures]
         return Parts(
             names=self.labelled.names,
             pictures=pictures,
@@ -256,7 +269,11 @@ class Divider:
             matches=Matches([None] * len(pictures)),
             origin=self.layout.origin,
             patients=self.patients.of([picture.file for picture in pictures], facts),
-            contents=[content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in pictures],
+            contents=contents,
+            pixels=[
+                f"{digest}.{one.frame}" if digest else content
+                for one, digest, content in zip(pictures, of_files, contents, strict=True)
+            ],
         )
 
     def _hold_out(self, parts: Parts) -> None:
@@ -267,7 +284,7 @@ class Divider:
         files = [picture.file.key for picture in parts.pictures]
         units = [("patient", parts.of_patients)] if any(parts.patients) else []
         units += [("file", files), ("slice", [picture.key for picture in parts.pictures])]
-        if self.layout.rules == Rules.CURRENT and len(set(parts.contents)) < len(parts.contents):
+        if self.layout.rules == Rules.CURRENT and len(set(parts.pixels)) < len(parts.pixels):
             units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
 
         for unit, groups in units:
@@ -288,8 +305,8 @@ class Divider:
             parts.origin += f", by patient ({len(tested):,} of {len(set(groups)):,})"
         elif unit == "slice" and any(parts.is_test) and len(set(files)) < len(files):
             parts.warnings.append("no class has a second volume, so test slices come from volumes that are trained on")
-        copies = len(parts.contents) - len(set(parts.contents))
-        if copies and len(set(parts.contents)) == len(set(zip(parts.contents, parts.is_test, strict=True))):
+        copies = len(parts.pixels) - len(set(parts.pixels))
+        if copies and len(set(parts.pixels)) == len(set(zip(parts.pixels, parts.is_test, strict=True))):
             parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
@@ -314,7 +331,7 @@ def _frames(pictures: Sequence[Picture], facts: Mapping[File, Facts], left_out: 
 
 
 def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut) -> Parts:
-    are_copies = overlap.copies(parts.contents, is_measured, used)
+    are_copies = overlap.copies(parts.pixels, is_measured, used)
     paths = [picture.file.path for picture, is_copy in zip(parts.pictures, are_copies, strict=True) if is_copy]
     parts.warnings += overlap.leave_out(paths, left_out)
     return parts.without(are_copies)
@@ -322,9 +339,9 @@ def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[
 
 def _top_up(parts: Parts, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
     """Give a site with too few test images the only image of a class; other sites train on that class."""
-    frames, copies = Counter(files), Counter(parts.contents)
+    frames, copies = Counter(files), Counter(parts.pixels)
     wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):
         if sum(parts.is_test) >= wanted:
             return
-        parts.is_test[number] |= fixed[number] is None and frames[file] == copies[parts.contents[number]] == 1
+        parts.is_test[number] |= fixed[number] is None and frames[file] == copies[parts.pixels[number]] == 1

@@ -100,14 +100,15 @@ class Patients:
             return list(map(self._layout.folder_of, files))
         return [self._listed.get(file.path) or self._in_file(file, facts) for file in files]
 
-    def in_headers(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
-        """The PatientID of each file, whatever `data.group_by` says; "" for none, and for one that all files share."""
-        ids = [facts[file].identifiers[0] if file in facts and facts[file].identifiers else "" for file in files]
-        real = set(ids) - {""} - _HASHES_OF_NO_ID
-        return [
-            one if one in real and len(real) > 1 and file.path not in self._listed else ""
-            for one, file in zip(ids, files, strict=True)
+    def named(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
+        """The patient by a list's standard column or by PatientID, which another `data.group_by` may have split."""
+        listed = self._listed if self._group_by in (FOLDER, NONE) else {}
+        ids = [
+            listed.get(file.path) or (facts[file].identifiers[0] if file in facts and facts[file].identifiers else "")
+            for file in files
         ]
+        real = set(ids).difference([""], _NO_ID, _HASHES_OF_NO_ID)
+        return [one if one in real and len(real) > 1 else "" for one in ids]
 
     def _in_file(self, file: File, facts: Mapping[File, Facts]) -> str:
         if self._field is not None and file in facts and (identifiers := facts[file].identifiers):

@@ -2,9 +2,10 @@
 
 | guess | setting that replaces it |
 | --- | --- |
+| which folders are parts | `data.part_folders` |
 | which files are masks | `data.masks` |
 | the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
-| whether the folders are patients | `data.label_column` |
+| whether the folders are patients, or the classes of a list | `data.label_column` |
 
 Add no rule and no word here. The callers warn of each guess, and for a new run drop one that the data contradicts.
 """
@@ -17,10 +18,59 @@ from dataclasses import replace
 
 from degan.data.folder import dicom, nifti
 from degan.data.folder.check import Facts
-from degan.data.folder.part_names import role
 from degan.data.folder.tables import Table, plain
 from degan.data.folder.tree import DICOM, File, Folder, names_a_file, stem_of
 from degan.data.names import shown
+
+# --- parts ----------------------------------------------------------------------------------------
+
+_AROUND = r"(?:images?|imgs?|pictures?|pics?|photos?|data|dataset|set|split|part|samples?|seg)"
+WORDS = {
+    "train": "train|training|trn",
+    "test": "test|testing|tst",
+    "valid": "val|valid|validate|validation|eval|evaluate|evaluation|dev|devel|development|hold[-_ ]?out|held[-_ ]?out",
+}
+_ROLES = {
+    role: re.compile(rf"[\d\W_]*(?:{_AROUND}[\W_]*)*(?:{words})(?:[\W_]*{_AROUND})*[\W_]*\d*")
+    for role, words in WORDS.items()
+}
+# trainA is "train" and "A".
+BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Za-z])(?=\d)")
+# A name that could mean a part: a word for a part, or a long one at the end of a word, as in xtrain. A strain and a
+# contest match too, so only siblings of both kinds are doubtful.
+TRAINS, TESTS = (
+    re.compile(rf"(?:(?<![^\W\d_])(?:{words})|{long})(?![^\W\d_])")
+    for words, long in (
+        (WORDS["train"], "train(?:ing)?"),
+        (f"{WORDS['test']}|{WORDS['valid']}", "test(?:ing)?|valid(?:ation)?"),
+    )
+)
+_PART_OF = {word: role for role, words in WORDS.items() for word in words.split("|")} | {"tr": "train", "ts": "test"}
+
+
+def role(name: str) -> str | None:
+    """The part that a folder of this name holds by custom: "train", "test", "valid" or None."""
+    return next((role for role, words in _ROLES.items() if words.fullmatch(name.strip().casefold())), None)
+
+
+def roles(folders: Sequence[Folder]) -> dict[str, str]:
+    """The part that each of these siblings holds, by path: by its name alone, or as one of a pair.
+
+    `mnist_train` and `mnist_test` are a pair: each has one word for a part, and the rest of their names is the same.
+    """
+    parts = {folder.path: part for folder in folders if (part := role(folder.name))}
+    pairs: dict[tuple[str, ...], dict[str, str]] = {}
+    for folder in folders:
+        words = [word.casefold() for word in BETWEEN_WORDS.split(folder.name) if word]
+        named = [_PART_OF[word] for word in words if word in _PART_OF]
+        if folder.path not in parts and len(named) == 1:
+            rest = tuple("" if word in _PART_OF else word for word in words)
+            pairs.setdefault(rest, {})[folder.path] = named[0]
+    for pair in pairs.values():
+        if {"train"} < set(pair.values()):
+            parts |= pair
+    return parts
+
 
 # --- masks ----------------------------------------------------------------------------------------
 
@@ -202,6 +252,16 @@ def part_column(table: Table, labels: int | None) -> int | None:
 
 
 # --- folders --------------------------------------------------------------------------------------
+
+
+def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
+    """Whether the classes of a list are the sub-folders, by their names or by numbers; these then keep their names."""
+    folders = {frozenset(inner.pictures()): inner.name for inner in folder.filled if len(classes) > 1}
+    names = [folders.get(frozenset(each.files)) for each in classes]
+    return len(folders) == len(classes) and all(
+        name is not None and (each.name == name or each.name.isdecimal() and not re.search(r"\d", name))
+        for each, name in zip(classes, names, strict=True)
+    )
 
 
 def are_patients(folders: Sequence[Folder], look_at: Callable[[list[File]], Mapping[File, Facts]]) -> bool:

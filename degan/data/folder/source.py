@@ -7,7 +7,7 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -31,6 +31,11 @@ from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Range
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
+
+_UNKNOWN_ANCESTOR = (
+    "init_from: the earlier run kept no list of its images, and the folder has changed, so a test image may have been "
+    "trained on; test on new images only"
+)
 
 
 def folder(data: Data) -> DataSet:
@@ -58,7 +63,13 @@ def folder(data: Data) -> DataSet:
         with contextlib.suppress(UsageError):
             found = _read(root, data, None, Rules.WITHOUT_LISTS).history
             before = found if found is not None and found.classes == classes else None
-    return _read(root, data, before, Rules.CURRENT if before is None else before.rules)
+    if before is not None:
+        return _read(root, data, before, before.rules)
+
+    stored = history.ancestor_without_history(data, root)
+    ancestor = _recovered(root, data, *stored) if stored else None
+    whole = _read(root, data, None, Rules.CURRENT, ancestor=ancestor)
+    return replace(whole, warnings=[*whole.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else whole
 
 
 def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
@@ -88,6 +99,7 @@ def _read(
     rules: Rules,
     was_there: Callable[[File], bool] | None = None,
     version: int = LATEST,
+    ancestor: History | None = None,
 ) -> DataSet:
     """The data set of a folder.
 
@@ -95,6 +107,7 @@ def _read(
         before: the history of its run.
         was_there: which files count; None for all.
         version: of the rules for DICOM and NIfTI, unless the history has one.
+        ancestor: the recovered history of `init_from`, where that run kept none.
     """
     left_out, guesses, is_first_release = LeftOut(), Guesses(), rules <= Rules.FIRST_LISTS
     tree = read_tree(root, left_out, data.exclude)
@@ -106,7 +119,8 @@ def _read(
         each.files = list(filter(was_there, each.files))
     found = patients.with_folders(layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses)
 
-    earlier, inherited = before or history.of_ancestor(data), history.inherited(data, before)
+    earlier = before or ancestor or history.of_ancestor(data)
+    inherited = sorted(ancestor.trained) if ancestor else history.inherited(data, before)
     labelled = _readable(label(found, data, left_out), checker, left_out, guesses)
     headers = checker.check(
         [one.file for one in labelled.pictures if earlier or inherited or one.file.reader != PILLOW]

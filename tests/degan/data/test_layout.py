@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from degan.data import load
-from degan.data.folder.part_names import role
+from degan.data.folder.released_rules import role
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, make
 
