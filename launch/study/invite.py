@@ -8,6 +8,7 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import initial_weights
 from degan.storage.runs.provenance import seats_of
@@ -85,7 +86,7 @@ def invite(
         site=site,
         worker=worker,
         until=authority.until.timestamp(),
-        settings=degan.settings.dump(degan.settings.changed(experiment, security={}, init_from=None)),
+        settings=degan.settings.dump(degan.settings.changed(for_sites(experiment), security={}, init_from=None)),
         files={
             CA: authority.certificate.decode(),
             CERTIFICATE: certificate.decode(),

@@ -14,7 +14,7 @@ TESTS = "tests/degan/data"
 MUTANTS = (
     Mutant(
         "the names of parts in lower case only",
-        "degan/data/folder/part_names.py",
+        "degan/data/folder/released_rules.py",
         "name.strip().casefold()",
         "name.strip()",
         f"{TESTS}/test_layout.py::test_the_usual_pairs_are_parts_and_no_classes",

@@ -26,6 +26,7 @@ import numpy as np
 import PIL
 from PIL import Image
 
+from degan.data.base import sha256_of
 from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, nifti
 from degan.data.folder.reading import ACQUIRED, Reading
@@ -38,11 +39,12 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 5  # of the facts below; raise the number when they change
+VERSION = 6  # of the facts below; raise the number when they change
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
 _BLOCKS = 16
+_WHOLE_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
 _THREADS = 16
 _THREADS_OF_MEDICAL = 2
 _LOCK_TIMEOUT_S = 1800.0
@@ -74,6 +76,7 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
         blank: the slices that have one value everywhere.
         identifiers, window, has_text: of a DICOM file, as in `degan.data.folder.dicom.Header`.
         image_type, planes, is_revised: the same, of a NIfTI file too.
+        pixels: a digest that copies share even where their headers differ; "" for a blank or a large ordinary image.
     """
 
     marks: tuple[int, ...]
@@ -90,6 +93,7 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
     image_type: str = ACQUIRED
     planes: tuple[str, ...] = ()
     is_revised: bool = False
+    pixels: str = ""
 
 
 class _Request(NamedTuple):
@@ -224,7 +228,8 @@ def _look_at(path: Path, file: File, request: _Request) -> Facts:
             end = _ENDS.get(image.format or "")
             is_cut = end is None or not content.rstrip(b"\0").endswith(end)
             values = _decoded(image) if must_decode or is_cut or kind in WIDE else None
-    return Facts(file.marks, digest, kind, size, is_animation, values)
+        pixels = _of_small_image(stream) if file.size <= _WHOLE_BYTES else ""
+    return Facts(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
 def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, reading: Reading) -> Facts:
@@ -247,6 +252,7 @@ def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool,
         image_type=header.image_type,
         planes=header.planes,
         is_revised=header.is_revised,
+        pixels=_of_rest(stream, header.pixels_at) if header.pixels_at else "",
     )
 
 
@@ -256,7 +262,28 @@ def _look_at_nifti(path: Path, file: File, digest: str, reading: Reading) -> Fac
     values = Values(float(slices.min()), float(slices.max()), len(blank) == len(slices))
     size, planes = view.size(slices.shape[2], slices.shape[1]), (view.plane,) if view.plane else ()
     facts = Facts(file.marks, digest, kind, size, is_series, values, len(slices), blank)
-    return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised)
+    pixels = "" if values.is_constant else sha256_of([slices])[:16]
+    return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
+
+
+def _of_small_image(stream: BinaryIO) -> str:
+    """The digest of an image's pixels; "" for a blank image, and for one that cannot be decoded."""
+    stream.seek(0)
+    with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many kinds.
+        values = np.asarray(image if kind_of(image.mode) in WIDE else image.convert("RGBA"))
+        if (values != values[0, 0]).any():
+            return sha256_of([repr(values.shape).encode(), values])[:16]
+    return ""
+
+
+def _of_rest(stream: BinaryIO, start: int) -> str:
+    """The digest of the stored pixels, which end a DICOM file; "" for a blank image."""
+    stream.seek(start)
+    digest, is_blank = hashlib.sha256(), True
+    while chunk := stream.read(2**22):
+        digest.update(chunk)
+        is_blank = is_blank and chunk[2:] == chunk[:-2]
+    return "" if is_blank else digest.hexdigest()[:16]
 
 
 def _decoded(image: Image.Image) -> Values:

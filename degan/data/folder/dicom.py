@@ -64,6 +64,7 @@ class Header(NamedTuple):
         image_type: as in `degan.data.folder.reading`.
         planes: those of its frames, each once; empty where the file states no orientation.
         is_revised: whether the first rules may give other pixels.
+        pixels_at: the offset of the pixels in the file; 0 where it is not known.
     """
 
     kind: str
@@ -76,6 +77,7 @@ class Header(NamedTuple):
     image_type: str = ACQUIRED
     planes: tuple[str, ...] = ()
     is_revised: bool = False
+    pixels_at: int = 0
 
 
 def begins_like(start: bytes) -> bool:
@@ -104,6 +106,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
         raise ValueError("its header gives no size")
     size, frames = (int(dataset.Columns), int(dataset.Rows)), int(dataset.get("NumberOfFrames") or 1)
     syntax, is_complete = dataset.file_meta.TransferSyntaxUID, False
+    pixels_at = 0 if syntax.is_deflated else getattr(dataset.get_item(name, keep_deferred=True), "value_tell", 0)
     if not syntax.is_compressed and not syntax.is_deflated:
         element = dataset.get_item(name, keep_deferred=True)
         needed = size[0] * size[1] * frames * int(dataset.get("SamplesPerPixel") or 1) * dataset.BitsAllocated // 8
@@ -128,6 +131,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
         image_type=_image_type(dataset, sop_class),
         planes=tuple(sorted({view.plane for view in views} - {""})),
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
+        pixels_at=pixels_at,
     )
 
 

@@ -17,7 +17,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 
-from degan.data.folder.part_names import role
+from degan.data.folder.released_rules import role
 
 _PUNCTUATION = " _-.,+&'()"
 _MOST_BYTES = 120
