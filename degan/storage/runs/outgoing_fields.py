@@ -28,9 +28,12 @@ from degan.storage.runs.outgoing import has_noise
 OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped_from", "g_parent", "mixture")
 # The fields of a line of statistics that do not depend on the data.
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
-OF_METRIC = ("step", "worker", "images", "metric", "value", "seconds", "better", "ranks", "part", "cases", "patients")
+OF_METRIC = (
+    *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks"),
+    *("part", "cases", "patients", "left_out", "mean_of_batches"),
+)
 # With the kind `by_class`, also these.
-OF_METRIC_BY_CLASS = ("classes",)
+OF_METRIC_BY_CLASS = ("classes", "counts")
 
 
 def news_of(news: bytes, kinds: Collection[str]) -> bytes:
@@ -76,11 +79,14 @@ OF_REPORT = {
     "step": "report",
     "took_part": "report",
     "metrics": "report",
+    "provenance": "report",
+    "has_failed": "report",
     "samples": "samples",
     "verdict": "verdict",
 }
-OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "seeds")
-OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better")
+OF_PROVENANCE = ("experiment", "terms", "seat", "classes", "models", "is_taken")
+OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds")
+OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 
 
 def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -89,9 +95,14 @@ def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         yield OF_REPORT.get(name, f"{name} in a report"), value
 
     verdict = report.get("verdict") or {}
-    yield from ((f"{name} in a verdict", value) for name, value in verdict.items() if name not in OF_VERDICT)
-    for comparison in filter(None, (verdict.get("overall"), verdict.get("own"))):
-        yield from ((f"{name} in a verdict", value) for name, value in comparison.items() if name not in OF_COMPARISON)
+    yield from _unlisted(report.get("provenance"), OF_PROVENANCE, "provenance")
+    yield from _unlisted(verdict, OF_VERDICT, "verdict")
+    for name in ("overall", "own"):
+        yield from _unlisted(verdict.get(name), OF_COMPARISON, "verdict")
+
+
+def _unlisted(fields: Mapping[str, Any] | None, listed: Collection[str], message: str) -> Iterator[tuple[str, Any]]:
+    return ((f"{name} in a {message}", value) for name, value in (fields or {}).items() if name not in listed)
 
 
 # --- bundle ---------------------------------------------------------------------------------------------
@@ -115,7 +126,7 @@ def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     if max(counts) > 1:
         yield "samples", sum(counts)
         yield "histogram", counts if any(counts[1:]) else None
-    yield from ((f"{name} in a bundle", value) for name, value in facts.items() if name not in (*told, *OF_FORM))
+    yield from _unlisted(facts, (*told, *OF_FORM), "bundle")
 
 
 # --- hello ----------------------------------------------------------------------------------------------
@@ -142,7 +153,7 @@ INFERRED, DECLARE = "the range of its own images", "(declare data.window)"
 
 def parts_of_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Iterator[tuple[str, Any]]:
     """As `parts_of_report`; `settings` are the names of those that the workers compare."""
-    yield from ((f"{name} in a hello", value) for name, value in hello.items() if name not in OF_HELLO)
+    yield from _unlisted(hello, OF_HELLO, "hello")
     for name, value in hello["peer_info"].items():
         yield name if name in OF_PEER_INFO else f"{name} in a hello", value
     for name, value in hello["agreed"].items():

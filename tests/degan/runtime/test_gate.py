@@ -46,7 +46,7 @@ def message(kind):
 class Wire:
     """A bus that keeps what gets through."""
 
-    incarnation = "life"
+    worker, incarnation = 0, "life"
 
     def __init__(self):
         self.got = []

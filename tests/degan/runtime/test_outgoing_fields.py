@@ -16,6 +16,7 @@ from degan.runtime.gate import Gate, UnlistedError
 from degan.runtime.on_end.bundles import BOARD
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_lines
+from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.sites import SiteReport
 from degan.storage.runs.verdict import Comparison, OfClass, Verdict
 from degan.worker.__main__ import main
@@ -170,7 +171,8 @@ def test_a_report_has_only_listed_fields():
 def test_every_field_of_the_structs_that_leave_is_listed():
     assert set(Lease.__struct_fields__) == set(outgoing_fields.OF_LEASE)
     assert set(SiteReport.__struct_fields__) == set(outgoing_fields.OF_REPORT)
-    assert set(Verdict.__struct_fields__) == {*outgoing_fields.OF_VERDICT, "classes"}
+    assert set(Provenance.__struct_fields__) == set(outgoing_fields.OF_PROVENANCE)
+    assert set(Verdict.__struct_fields__) == {*outgoing_fields.OF_VERDICT, "classes", "sites"}
     assert set(Comparison.__struct_fields__) == set(outgoing_fields.OF_COMPARISON)
     assert set(outgoing_fields.OF_REPORT.values()) | set(outgoing_fields.FACTS.values()) <= set(outgoing.BY_NAME)
 
