@@ -320,7 +320,7 @@ class Loop:
             self._log(f"{error}; the others will not get the best model from this worker")
 
     def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
-        """The digests for this worker's mark; they count where workers come and go, and name the step of an early end."""
+        """The digests for this worker's mark; they count where workers come and go, or may end early."""
         is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
         return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
 

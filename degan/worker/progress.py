@@ -228,7 +228,8 @@ def _metric_text(fields: dict[str, Any]) -> str:
         remark = f"{floor}{parts.samples:,} samples"
     if kind.beside in fields:
         remark = f"{metrics.kind_of(kind.beside).word} {fields[kind.beside]:.4g}"
-    return f"{kind.word} {fields[parts.family]:.4g}" + (f" ({remark})" if remark else "")
+    part = "test " if name in OF_TRAINING else ""
+    return f"{part}{kind.word} {fields[parts.family]:.4g}" + (f" ({remark})" if remark else "")
 
 
 # Figures of the training batches that have the name of a test metric.

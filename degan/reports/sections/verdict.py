@@ -8,7 +8,7 @@ from pathlib import PurePath
 from degan.reports import verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.matrix import Matrix, by_place
-from degan.reports.text import DASH, count, percent, title
+from degan.reports.text import DASH, count, percent
 from degan.reports.verdict_text import Verdicts
 from degan.storage.runs.folder import Run
 
@@ -61,7 +61,7 @@ def across_sites(run: Run) -> list[Block]:
             [Cell(f"joint, at {names.get(worker, worker)}", is_strong=True), *row] for worker, row in together.items()
         ]
     head = ["model", *(f"{names[site]} ({count(number)})" for site, number in samples.items())]
-    aside = f"{title(verdict_text.word(first))} of each model on each site's test samples, whose number is in brackets."
+    aside = f"The {verdict_text.word(first)} of each model on each site's test samples, whose number is in brackets."
     return [Table(head, rows, "Across sites", aside)]
 
 
