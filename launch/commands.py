@@ -8,10 +8,11 @@ from __future__ import annotations
 import argparse
 import importlib
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from degan.errors import UsageError, without_passwords
+from degan.errors import NEEDS_POSIX, UsageError, without_passwords
 from degan.settings.peers_wording import in_degans_words
 from degan.utils import console
 from degan.utils.command_names import as_called
@@ -142,13 +143,15 @@ def _usage() -> str:
 
 
 def _run(name: str, words: Sequence[str]) -> int:
+    if sys.platform == "win32":
+        raise UsageError(NEEDS_POSIX)
     if ":" not in COMMANDS[name].target:
         return function_of(name)(list(words))
 
     _, by_name = parsers()
     arguments = vars(by_name[name].parse_args(_joined(words)))
     log = Output(is_quiet=arguments.pop("quiet", False), is_json=arguments.pop("log_json", False))
-    command_line = ["python", "-m", "launch", name, *map(without_passwords, words)]
+    command_line = [*as_called("python -m launch").split(), name, *map(without_passwords, words)]
     try:
         function = function_of(name)
         for parameter, value in (("log", log), ("command_line", command_line)):
@@ -170,6 +173,8 @@ def function_of(name: str) -> Callable[..., int]:
         missing = (error.name or "degan").partition(".")[0]
         if missing in package.NAMES:
             raise
+        if missing in sys.stdlib_module_names:
+            raise UsageError(f"{name} needs {missing}, which this Python was built without; install another") from None
         wanted = f"'degan[{EXTRAS[missing]}]'" if missing in EXTRAS else missing
         raise UsageError(f"{name} needs the package {missing}; pip install {wanted}") from None
     return imported

@@ -6,8 +6,10 @@ commands as `degan local` and `degan generate`, and there the texts have these w
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+from collections.abc import Iterator
 
 VARIABLE = "DEGAN_CALLED"
 # Set for the worker of a site, whose user has an invitation, and neither settings nor a Redis. The value lists the
@@ -24,6 +26,24 @@ def as_called(text: str) -> str:
     if not name:
         return text
     return _COMMAND.sub(lambda found: name if found[0].endswith("launch") else f"{name} ", text)
+
+
+@contextlib.contextmanager
+def called_as(name: str) -> Iterator[None]:
+    """A context in which hints have this name for degan, unless the user has called it by another."""
+    if VARIABLE in os.environ:
+        yield
+        return
+    os.environ[VARIABLE] = name
+    try:
+        yield
+    finally:
+        os.environ.pop(VARIABLE, None)
+
+
+def resume_option() -> str:
+    """How the user resumes this worker. `degan join` always resumes, and has no option for it."""
+    return "the same command" if INVITED in os.environ else "--resume latest"
 
 
 def as_arguments(text: str) -> str:

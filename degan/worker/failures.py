@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 
 from degan.errors import UsageError
+from degan.utils.command_names import resume_option
 from degan.utils.console import as_line
 
 # The fix for an error of the machine, by its number.
@@ -24,7 +25,7 @@ def explain(error: Exception) -> str | None:
     # The errors of sockets are for `peers` to explain.
     if isinstance(error, OSError) and (error.filename or not isinstance(error, ConnectionError | TimeoutError)):
         fix = FIXES.get(error.errno or 0, "correct this")
-        return f"{as_line(error)}; {fix}, and start the worker again with --resume latest"
+        return f"{as_line(error)}; {fix}, and start the worker again with {resume_option()}"
 
     # Neither Python nor torch on a CPU has a type for these.
     said = text if isinstance(error, RuntimeError) else ""

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from degan.settings.schema.experiment import Experiment
+from degan.utils.command_names import resume_option
 from peers.types import Company
 
 
@@ -101,7 +102,7 @@ class Isolation:
         if is_requested:
             self._log(alone)
         elif self.must_stop and self._step < self._steps:
-            fix = "" if self._mode == "wait" else "; start all workers again with --resume latest"
+            fix = "" if self._mode == "wait" else f"; start all workers again with {resume_option()}"
             error = AwaitedError if self._mode == "wait" else IsolatedError
             raise error(
                 f"{alone} and did not come back within {self._patience_s:g} s (connect_timeout_s); this worker stopped "

@@ -59,7 +59,7 @@ class Mirror:
         # A relay that was set up afresh has lost the reports, and a new seat overwrites those in its slot.
         known = {site.name: site for site in before.sites if site.report} if before else {}
         found = remote.sites_of(look)
-        recalled = [site.name in known and site.state in ("missing", "no answer") for site in found]
+        recalled = [site.name in known and _is_lost(known[site.name], site) for site in found]
         found = [
             msgspec.structs.replace(known[site.name], worker=site.worker) if is_recalled else site
             for site, is_recalled in zip(found, recalled, strict=True)
@@ -82,6 +82,17 @@ class Mirror:
             return False
         self._noted[worker, name] = step
         return True
+
+
+def _is_lost(known: sites.Site, now: sites.Site) -> bool:
+    """Whether the relay no longer has a site's report, and has nothing newer of that site."""
+    if now.state in ("missing", "no answer"):
+        return True
+    if now.state not in remote.AWAY or now.report or now.step > known.step:
+        return False
+    return (
+        now.provenance is not None and known.provenance is not None and now.provenance.terms == known.provenance.terms
+    )
 
 
 def _append(path: Path, text: str) -> None:

@@ -73,14 +73,16 @@ def update(
     votes = sites.vote(found)
 
     model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
+    has_begun_again = not is_finished and any(site.provenance for site in found)
     for stored in earlier.models_in(folder):
         weights = _weights_of(stored)
-        if votes.seats and (stored != model or weights and not votes.accepts(settings, weights)):
+        is_outvoted = bool(votes.seats) and (stored != model or bool(weights) and not votes.accepts(settings, weights))
+        if has_begun_again or is_outvoted:
             log.log(
-                f"the sites no longer agree on the model so far; it is in {earlier.put_model_aside(folder, stored)}"
+                f"the model so far is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
             )
 
-    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
     has_model = sites.is_mixed_by_leader(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.

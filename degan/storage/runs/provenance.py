@@ -183,16 +183,17 @@ def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, 
     """Those that belong to this experiment, by seat.
 
     After a change of the seats or another `FREE` setting the sites may have trained again. So an earlier result counts
-    until a site has one under the new terms, and afterwards only if it has the same weights.
+    until enough sites to train have one under the new terms, and afterwards only if it has the same weights.
     """
     ours = of(settings, 0)
     alike = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
     newest = [one for one in alike.values() if one.terms == ours.terms]
+    is_superseded = len(newest) >= min(2, settings.bus.begin_with or settings.workers)
     confirmed = {one.models[RESULT] for one in newest if RESULT in one.models}
     return {
         seat: one
         for seat, one in alike.items()
-        if not newest or one.terms == ours.terms or one.models.get(RESULT) in confirmed
+        if not is_superseded or one.terms == ours.terms or one.models.get(RESULT) in confirmed
     }
 
 
