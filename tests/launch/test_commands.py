@@ -98,3 +98,9 @@ def test_no_command_of_the_launcher_loads_torch():
     )
     ended = subprocess.run([sys.executable, "-c", f"{code}; sys.exit('torch' in sys.modules)"], cwd=ROOT)
     assert ended.returncode == 0
+
+
+def test_windows_is_named_as_the_cause(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert commands.main(["join", "hamburg.invite"]) == 2 and commands.main(["--version"]) == 0
+    assert "WSL" in capsys.readouterr().err

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
 from config import UsageError
-from degan.utils.command_names import VARIABLE, as_called
+from degan.utils.command_names import INVITED, VARIABLE, as_called, called_as
+from degan.worker import failures
 
 TEXT = "to go on: python -m launch local a; /x/python3.11 -m degan.worker 0; `python -m launch`; python -m pip x"
 
@@ -25,3 +28,21 @@ def test_the_names_of_commands(name, expected, monkeypatch):
 def test_other_words_stay_as_they_are():
     text = "your function `run` fails: no column `slack`"
     assert str(UsageError(text)) == text
+
+
+def test_a_program_gets_the_hints_of_the_console_script_unless_a_command_has_started_it(monkeypatch):
+    monkeypatch.delenv(VARIABLE, raising=False)
+    with called_as("degan"):
+        assert as_called("python -m launch export") == "degan export"
+    assert as_called(TEXT) == TEXT
+
+    monkeypatch.setenv(VARIABLE, "python -m degan")
+    with called_as("degan"):
+        assert as_called("python -m launch export") == "python -m degan export"
+
+
+@pytest.mark.parametrize("is_site", [False, True])
+def test_only_a_worker_that_has_the_option_is_told_to_resume_with_it(is_site, monkeypatch):
+    if is_site:
+        monkeypatch.setenv(INVITED, "")
+    assert ("--resume" in failures.explain(OSError(errno.ENOSPC, "full", "file"))) != is_site

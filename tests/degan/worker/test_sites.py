@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import signal
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import redis
 
 from degan.reports.run_page import run_page
+from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import attendance, state
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
@@ -55,6 +57,12 @@ class Sites:
     def record(self, site: int) -> attendance.Attendance:
         return attendance.read(self.run(site) / f"w{site}", 1)
 
+    def weights(self) -> list[str]:
+        """The digests in the sites' marks."""
+        with contextlib.closing(redis.Redis.from_url(self.url)) as client:
+            marks = client.mget(client.keys("degan:lungs:?:finished"))
+        return [json.loads(mark[8:].partition(b"\n")[2])["models"]["result"]["weights"] for mark in marks]
+
     def forget(self, pattern: str) -> None:
         with contextlib.closing(redis.Redis.from_url(self.url)) as client:
             client.delete(*client.keys(pattern))
@@ -89,6 +97,34 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
     assert state.of_run(run)[:3] == ("finished", "", 8)
     assert sites.record(2) == attendance.Attendance(giver=1)
     assert "jena (worker 2) took part in no round" in run_page(run)
+
+
+@pytest.mark.parametrize(
+    ("mode", "settings"), [("multi_discriminator", ()), ("federated", ("conditional=true", "class_statistics=true"))]
+)
+def test_sites_in_rounds_name_the_same_weights_also_from_their_checkpoints(make, mode, settings):
+    sites = make(mode)
+    sites.finish(sites.start(0, *settings), sites.start(1, *settings))
+    again = sites.start(1, *settings)
+    sites.finish(again, sites.start(2, *settings))
+    assert "differs" not in again.text and len(set(sites.weights())) == 1 and len(sites.weights()) == 3
+
+
+def test_a_late_site_ends_with_the_model_of_the_majority(make):
+    sites, three = make(), "bus.begin_with=3"
+    sites.finish(*(sites.start(site, three) for site in range(3)))
+    sites.forget("*")
+    checkpoints = Checkpoints(sites.run(0) / "w0/checkpoints", keep=9)
+    changed = checkpoints.load(8)
+    changed.model = {name: 0 * tensor for name, tensor in changed.model.items()}
+    checkpoints.save(changed)
+
+    sites.finish(sites.start(0, three))
+    sites.finish(sites.start(3, three))
+    assert sites.model(3) == sites.model(0), "nobody contradicts it yet"
+    sites.finish(sites.start(1, three), sites.start(2, three))
+    sites.finish(sites.start(3, three))
+    assert sites.model(3) == sites.model(1) != sites.model(0)
 
 
 def test_a_round_in_which_the_last_peer_dies_is_repeated(make):

@@ -150,3 +150,49 @@ def test_a_check_names_all_that_is_wrong(study, started, capsys):
     assert main(["join", str(study.invite("hamburg")), "--check", "--set", "seed=9"]) == 2
     error = capsys.readouterr().err
     assert "seed" in error and "connection refused" in error and started[0][-1] == "--dry-run"
+
+
+@pytest.mark.parametrize(
+    ("of_study", "own", "is_refused"),
+    [
+        ("on_isolation: wait", "bus.on_isolation=go_on", True),
+        ("on_isolation: wait", "bus.on_isolation=stop", True),
+        ("on_isolation: wait", "bus={lease_s: 4, begin_with: 2}", True),
+        ("on_isolation: wait", "bus.begin_with=1", True),
+        ("on_isolation: wait", "security.inputs=other", True),
+        ("on_isolation: stop", "bus.on_isolation=go_on", True),
+        ("on_isolation: stop", "bus.on_isolation=wait", False),
+        ("on_isolation: go_on", "bus.on_isolation=stop", False),
+    ],
+)
+def test_a_site_may_not_allow_itself_to_train_alone(study, started, of_study, own, is_refused):
+    edit(study, "on_isolation: wait", of_study)
+    assert main(["join", str(study.invite("hamburg")), "--set", own]) == (2 if is_refused else 0)
+    assert bool(started) != is_refused
+
+
+def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, started):
+    edit(study, "begin_with: 2", "begin_with: 1")
+    assert main(["join", str(study.invite("hamburg")), "--set", "bus.on_isolation=go_on"]) == 0
+
+
+@pytest.mark.parametrize(("step", "code"), [(100, 2), (20, 0)])
+def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, started, monkeypatch, capsys, step, code):
+    monkeypatch.setattr(join.pages, "report", lambda *given: None)
+    first = invitation.read(study.invite("berlin", "--code", "leader/train.py"))
+    assert first.inputs == study_folder.as_leader("study.yaml").security.inputs
+    Path(f"run/w0/checkpoints/{step:06d}").mkdir(parents=True)
+    stored = [f"security.study={first.study_identity}", f"security.inputs='{first.inputs}'"]
+    Path("run/experiment.yaml").write_text(config.dump(config.load(study.file, stored)))
+
+    Path("leader/helper.py").write_text("SIZE = 2\n")
+    second = invitation.read(study.invite("hamburg", "--code", "leader/train.py"))
+    assert first.inputs != second.inputs == study_folder.as_leader("study.yaml").security.inputs
+    capsys.readouterr()
+    assert main(["join", "hamburg", "--code", "leader/train.py", "--out", "run"]) == code
+    assert "--out" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", [[], ["--json"]])
+def test_the_status_fails_where_the_relay_does_not_answer(study, words):
+    assert main(["status", "study.yaml", *words]) == 2

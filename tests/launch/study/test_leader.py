@@ -118,6 +118,31 @@ def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make
     assert hashlib.sha256(Path("received").read_bytes()).hexdigest() in Path("led/report.html").read_text()
 
 
+def test_a_site_whose_code_fails_is_named_and_a_stopped_one_is_told_its_own_command(make, capsys):  # noqa: F811
+    study = make(steps=100_000)
+    edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: own, image_size: 8}")
+    edit(study, "evaluate_every: 0", "evaluate_every: 50000")
+    edit(study, "checkpoint_every: 20", "checkpoint_every: 2")
+    failing = "def at_sync(point):\n    assert point.worker == 0 or point.step < 2, 'patient 17'\n"
+    Path("train.py").write_text(CODE + failing)
+    study.relay()
+    hamburg, berlin = (
+        study.join(study.invite(site, "--code", "train.py").name, "--code", "train.py")
+        for site in ("hamburg", "berlin")
+    )
+    assert berlin.wait(DEADLINE_S) != 0
+    hamburg.terminate()
+    assert hamburg.wait(DEADLINE_S) == 0 and "stopped after" in read_text(hamburg.log)
+    assert "--resume" not in read_text(hamburg.log) + read_text(berlin.log)
+
+    capsys.readouterr()
+    assert main(["report", "study.yaml", "--out", "led"]) == 0 and "patient 17" not in capsys.readouterr().out
+    rows = rows_of("led")
+    assert [(row["state"], row.get("accuracy")) for row in rows.values()] == [
+        *(("gone", None), ("failed", None), ("missing", None))
+    ]
+
+
 def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, capsys):  # noqa: F811
     study = make()
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, grid: [1, 3]}")

@@ -20,6 +20,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 import config
 from config import UsageError
+from degan.runtime.connect import visit_of
+from degan.runtime.needs import Needs
+from degan.settings.peers_wording import in_degans_words
 from launch.__main__ import main
 from launch.hosts import nodes
 from launch.hosts.certificates import Authority
@@ -29,6 +32,8 @@ from launch.study import study_folder as studies
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.tls import Access
+from peers.doctor.checkup import admit
+from peers.errors import UnreachableError
 from peers.types import Lease
 from tests.launch.study.test_study import make  # noqa: F401
 from tests.support.secured import tls_server
@@ -234,3 +239,39 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number, proc
 
     assert join._wait([sys.executable, "-c", worker], time.time() + 60, tend=tend) == 7
     assert (secrets / "run.key").read_text() == "ab" and not (secrets / "run.key").stat().st_mode & 0o077
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, capsys, is_stored):
+    study.relay()
+    first, before = invite(study, "hamburg"), studies.as_leader("study.yaml")
+    if is_stored:
+        Path("study.study", studies.INPUTS).unlink()
+    Path("second.yaml").write_text(study.file.read_text().replace("three-sites", "second"))
+    Path("second.py").write_text("def at_sync(point): pass\n")
+    words = ["invite", "second.yaml", "--study", "study.study", "--site", "hamburg"]
+    assert main([*words, "--code", "second.py"]) == 0 and not capsys.readouterr().err
+
+    for invited in (first, invitation.read(Path("hamburg.invite"))):
+        bus = bus_of(stack, invited)
+        bus.mark_finished(invited.study.encode(), 60)
+        assert bus.finished() == {0: invited.study.encode()}
+    assert main(["status", "study.yaml"]) == 0 and studies.as_leader("study.yaml") == before
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        connected(stack, first).set("degan:second:1:finished", "")
+
+    Path("second.yaml").write_text(Path("second.yaml").read_text().replace("berlin, paris", "paris"))
+    assert main([*words, "--out", "again"]) == 0 and "locks berlin, paris out" in capsys.readouterr().err
+
+
+def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
+    study.relay("--memory", "3mb")
+    invited = invite(study, "hamburg")
+    access = access_of(invited)
+    settings = config.build(config.parse(invited.settings))
+    visit = visit_of(settings, settings.peers[0], Needs(outbox_bytes=2**23), True, access, None, worker=0)
+    client = make_client(settings.peers[0].partition("#")[0], access)
+    with in_degans_words(is_site=True), pytest.raises(UnreachableError) as refusal:
+        admit(client, visit)
+    disconnect(client)
+    assert "--memory" in refusal.value.fix and "redis.conf" not in str(refusal.value)
