@@ -75,14 +75,16 @@ def update(
     model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
     of_best = sites.vote(found, provenance.BEST)
     best = model.with_name(f"{of_best.step:06d}") if of_best.step else None
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
+    has_begun_again = not is_finished and any(site.provenance for site in found)
     for stored in earlier.models_in(folder):
         weights, its_votes = _weights_of(stored), votes if stored == model else of_best
-        if votes.seats and (stored not in (model, best) or weights and not its_votes.accepts(settings, weights)):
+        is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
+        if has_begun_again or votes.seats and is_rejected:
             log.log(
-                f"the sites no longer agree on the model so far; it is in {earlier.put_model_aside(folder, stored)}"
+                f"the model so far is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
             )
 
-    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
     has_model = sites.is_mixed_by_leader(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.
