@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import Any
 
 from degan.utils.import_names import HOME as HOME
@@ -21,6 +22,12 @@ def __getattr__(name: str) -> Any:
         return version("degan")
     if name not in __all__:
         raise AttributeError(f"module 'degan' has no attribute {name!r}")
+    if sys.platform == "win32":
+        from degan import errors
+
+        if name not in ("RunError", "UsageError"):
+            raise errors.UsageError(errors.NEEDS_POSIX)
+        return getattr(errors, name)
     # The user may have changed the folder or `sys.path` since the import.
     give_way()
     return getattr(importlib.import_module("degan.api"), name)

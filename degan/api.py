@@ -34,7 +34,7 @@ from degan.storage.runs import events
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.user_code import SyncPoint
-from degan.utils.command_names import as_arguments
+from degan.utils.command_names import as_arguments, called_as
 from degan.utils.logs import LOG
 from degan.utils.paths import run_folder
 from degan.utils.seeds import spawn_seed
@@ -176,7 +176,8 @@ def join(
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
     mine = [f"{name}={value}" for name, value in settings.items()]
     own_file, data = (None if one is None else str(one) for one in (code, root))
-    ended = joining.run(str(invitation), data, str(folder), mine, own_file, Output())
+    with called_as("degan"):
+        ended = joining.run(str(invitation), data, str(folder), mine, own_file, Output())
     if ended:
         raise RunError(f"{invited.site} has left the study with the code {ended}" + last_lines(folder, invited.worker))
     return Run(folder)
@@ -332,11 +333,12 @@ def _is_interactive() -> bool:
 @contextlib.contextmanager
 def _naming_arguments() -> Iterator[None]:
     """A context whose errors advise the arguments of `train` instead of the options of a command."""
-    try:
-        yield
-    except (UsageError, RunError) as error:
-        error.args = (as_arguments(str(error)),)
-        raise
+    with called_as("degan"):
+        try:
+            yield
+        except (UsageError, RunError) as error:
+            error.args = (as_arguments(str(error)),)
+            raise
 
 
 def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume: bool) -> None:

@@ -17,6 +17,8 @@ _PASSWORD = re.compile(
     re.IGNORECASE,
 )
 
+NEEDS_POSIX = "degan needs Linux or another POSIX system; on Windows, run it in WSL 2 or in a container"
+
 
 def without_passwords(text: str) -> str:
     """The text with `***` in the place of the password of every Redis URL."""

@@ -44,6 +44,7 @@ UNBOUNDED = 1e6
 PATTERNS = {
     "name": "1 to 64 letters, digits, `.`, `_`, `-`",
     "security.study": "1 to 64 letters, digits, `.`, `_`, `-`",
+    "security.inputs": "1 to 64 letters, digits, `.`, `_`, `-`",
     "device": "`auto`, `cpu`, `cuda`, `cuda:N`",
     "model.projected.features": "`owner/model`",
 }

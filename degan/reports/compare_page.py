@@ -56,7 +56,7 @@ def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
     blocks: list[Block] = [
         (
             f"{entry.label} has the records of {entry.run.seen} of {entry.run.size} workers: its metrics, bytes "
-            "and images cover only these. `python -m launch collect` joins the folders of all hosts."
+            "and images cover only these. `degan collect` joins the folders of all hosts."
         )
         for entry in entries
         if entry.run.absent

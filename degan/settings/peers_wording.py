@@ -38,8 +38,14 @@ SITE_FIXES = {
         ("unknown_host", "no_route", "timeout"),
         "if this network needs a proxy, set HTTPS_PROXY; else ask whether a firewall blocks that address",
     ),
-    "full": f"{_ASK} a relay with more --memory",
+    **dict.fromkeys(("full", "maxmemory"), f"{_ASK} a relay with more --memory"),
+    **dict.fromkeys(
+        ("mode", "version", "clients", "policy", "writing", "save_failed"),
+        "the relay is at fault, so send this message to the leader of the study",
+    ),
 }
+# `degan join` always resumes, and has no option for it.
+SITE_TERMS = TERMS | {"resume": "`degan join`"}
 # The Redis of a study's leader is its relay.
 LEADER_FIXES = {"refused": "start the relay there with `degan relay`, or correct peers.relay"}
 
@@ -47,6 +53,7 @@ LEADER_FIXES = {"refused": "start the relay there with `degan relay`, or correct
 @contextlib.contextmanager
 def in_degans_words(is_site: bool = False, is_leader: bool = False) -> Iterator[None]:
     """A context in which `peers` writes its messages for the user of degan; the worker of a site knows that it is."""
-    fixes = SITE_FIXES if is_site or INVITED in os.environ else LEADER_FIXES if is_leader else {}
-    with wording.using(wording.Wording(TERMS, fixes)):
+    is_site = is_site or INVITED in os.environ
+    fixes = SITE_FIXES if is_site else LEADER_FIXES if is_leader else {}
+    with wording.using(wording.Wording(SITE_TERMS if is_site else TERMS, fixes)):
         yield

@@ -25,6 +25,7 @@ from degan.storage.runs import attendance, choice
 from degan.storage.runs.outgoing import has_noise
 from degan.storage.runs.provenance import Model
 from degan.training.schedule import share
+from degan.utils.command_names import resume_option
 from degan.worker import describe, unmarked_result
 from degan.worker.best_round import BestRound
 from degan.worker.isolation import AwaitedError, IsolatedError
@@ -112,7 +113,7 @@ class Loop:
                 raise AwaitedError(str(error)) from None
             if not self._mode.company().is_isolated:
                 raise
-            fix = "start all workers again with --resume latest"
+            fix = f"start all workers again with {resume_option()}"
             raise IsolatedError(f"{error}, and no peer is left; {fix}") from None
         finally:
             self._company.write()
@@ -232,7 +233,7 @@ class Loop:
             self._mode.leave(is_together=answer is Answer.STOP_TOGETHER)
         self._save(step)
         self.has_left = True
-        self._log(f"stopped after step {step}, {answer.value}; continue with --resume latest")
+        self._log(f"stopped after step {step}, {answer.value}; continue with {resume_option()}")
         return step
 
     def _share_cores(self) -> None:

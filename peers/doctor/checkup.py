@@ -79,7 +79,8 @@ def admit(client: redis.Redis, visit: Visit) -> None:
             continue
         for finding in _findings_of(check, node):
             if finding.state == FAIL:
-                raise UnreachableError(str(RedisUrl.of(visit.url)), finding.seen, finding.fix, code=finding.check)
+                fix = fix_for(finding.check, "") or finding.fix
+                raise UnreachableError(str(RedisUrl.of(visit.url)), finding.seen, fix, code=finding.check)
 
 
 def look(visit: Visit) -> list[Finding]:

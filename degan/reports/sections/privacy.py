@@ -51,7 +51,7 @@ def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
     if resumes:
         yield (
             f"The run was resumed from step {' and from step '.join(resumes)}. After a crash, steps are sent twice, "
-            "and the bounds count them once. For N sent steps, `python -m degan.privacy RUN --set run.steps=N` has "
+            "and the bounds count them once. For N sent steps, `degan privacy RUN --set run.steps=N` has "
             "the epsilon of all together."
         )
 

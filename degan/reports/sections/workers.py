@@ -48,7 +48,7 @@ def section(run: Run) -> list[Block]:
     fragment = (
         f"The records of {run.seen} of {run.size} workers are in this folder; the others' are on their hosts. Every "
         "value on this page is for the workers that are here. "
-        "`python -m launch collect` joins the folders of all hosts."
+        "`degan collect` joins the folders of all hosts."
     )
     table = Table(["worker", *(title for title, _ in columns)], rows)
     return [Heading("Workers"), table, fragment if run.absent else None, " ".join(_notes(run, names))]

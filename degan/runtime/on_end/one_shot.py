@@ -33,6 +33,7 @@ from degan.training import names
 from degan.training.learner import Learner
 from degan.training.names import AVERAGE
 from degan.training.task_learner import TaskLearner
+from degan.utils.command_names import resume_option
 from peers.bus.door import Bus
 from peers.errors import BusError
 
@@ -50,7 +51,7 @@ class Distillation:
     def run(self) -> None:
         """Train the student, or continue with it. Raises as `Stages`."""
         if not self._stages().run():
-            self._context.log("stopped; its files stay, and --resume latest continues from them")
+            self._context.log(f"stopped; its files stay, and {resume_option()} continues from them")
         elif self._bus is not None and outgoing.is_sent(self._context.settings, "final"):
             self._leave_for_leader(self._bus)
 

@@ -412,8 +412,9 @@ KINDS = (
     ),
     Kind(
         ("report",),
-        "when it finishes or stops, for the leader's table: in how many steps it has trained, and the last value of "
-        "each metric that is one number",
+        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, the last value of "
+        "each metric that is one number, digests of its settings, class names and final weights, and whether an error "
+        "has ended it (not its text)",
         "a study",
         _is_site,
     ),
@@ -461,7 +462,8 @@ KINDS = (
     ),
     Kind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
-        "control messages: requests for a model, to join and to stop, and that it leaves or has finished",
+        "control messages: requests for a model, to join and to stop, and that it leaves or has finished, with digests "
+        "of its settings, class names and final weights",
         "always",
         _has_peers,
         WithNoise.PUBLIC,

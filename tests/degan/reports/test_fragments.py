@@ -44,7 +44,7 @@ def test_a_worker_of_another_host_is_neither_silent_nor_dead(fragment):
     text = text_of(fragment)
     assert "worker 0 not in this folder (a:7000)" in text and "wrote no statistics" not in text
     assert "1 MB sent by the 1 of 2 workers whose records are here" in text and "all workers" not in text
-    assert "2 workers (1 in this folder)" in text and "python -m launch collect" in text
+    assert "2 workers (1 in this folder)" in text and "degan collect" in text
     assert "None: no message dropped, no worker lost, no restart." in text and "secret" not in text
 
 
