@@ -150,7 +150,12 @@ def run(
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
         may_mix = isinstance(mode, Unchosen) and (len(peers) if isinstance(peers, list) else peers) > 1
         of_site = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **given}
-        mode, blocks, lines = _recipe(of_site, 1 if hosts else workers, mode, may_mix, log)
+        mode, blocks, lines, proposed = _recipe(of_site, 1 if hosts else workers, mode, may_mix, log)
+        if proposed and hosts:
+            log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
+        elif proposed:
+            log.warn(f"warning: {path} has the guesses as settings; check data.{', data.'.join(proposed)}")
+            given |= proposed
         blocks["data"] |= given
         text = "".join(f"# {line}\n" for line in lines) + experiment_text(name, data, root, mode, peers, blocks)
     elif root is not None and not is_here and not hosts and not path.exists():
@@ -180,8 +185,8 @@ def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
 
 def _recipe(
     data: dict[str, Any], workers: int, mode: str, may_mix: bool, log: Log
-) -> tuple[str, dict[str, Any], list[str]]:
-    """The mode and the blocks that fit the images and this machine, and what to expect.
+) -> tuple[str, dict[str, Any], list[str], dict[str, Any]]:
+    """The mode and the blocks that fit the images and this machine, what to expect, and the guessed data settings.
 
     Raises:
         UsageError: the line with which a run on these images would stop.
@@ -198,7 +203,7 @@ def _recipe(
     log.show("\n".join(lines))
     for warning in recipe["warnings"]:
         log.warn(f"warning: {warning}")
-    return recipe["mode"], recipe["blocks"], lines
+    return recipe["mode"], recipe["blocks"], lines, recipe["proposed"]
 
 
 def write_algorithm(log: Log) -> int:

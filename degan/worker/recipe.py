@@ -22,7 +22,6 @@ import degan.settings
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import Found
-from degan.data.guesses import line
 from degan.data.shard import Shard
 from degan.data.sources import dataset, load
 from degan.data.splits import split
@@ -181,7 +180,8 @@ def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
 def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dict[str, Any]:
     """The `mode` and `blocks` of settings for a run of about an hour, and `lines` and `warnings` for the user.
 
-    Without the pretrained weights that the recipe needs, the blocks declare the data alone.
+    Without the pretrained weights that the recipe needs, the blocks declare the data alone. `proposed` has the settings
+    of the data that replace the guesses about this folder.
 
     Args:
         given: the settings of the data, with its root.
@@ -209,14 +209,11 @@ def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dic
         warnings.append(f"{error}; the file has a plain DCGAN")
         result = {"mode": mode, "blocks": {"data": {}}, "lines": [found.summary()]}
     blocks = result["blocks"]
-    blocks["data"] |= declared | proposed
-    if proposed:
-        lines = ", ".join(line(key, value) for key, value in proposed.items())
-        warnings.append(f"the file has these guesses as settings, so check them: {lines}")
+    blocks["data"] |= declared
     if min(sum(found.train), sum(found.test)) < 2:
         blocks["run"] = blocks.get("run", {}) | {"evaluate_every": 0}
         warnings.append("a GAN's metrics need two training and two test images, so the file has evaluate_every: 0")
-    return result | {"warnings": warnings}
+    return result | {"warnings": warnings, "proposed": proposed}
 
 
 def _fitted(plain: dict[str, Any], found: Found, mode: str, may_mix: bool) -> dict[str, Any]:

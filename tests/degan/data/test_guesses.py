@@ -17,13 +17,11 @@ from degan.data.guesses import as_yaml
 from degan.data.history import Rules
 from degan.data.sources import dataset
 from degan.errors import DataError
-from degan.models import pretrained
 from degan.settings.loading import for_sites
 from degan.settings.schema.data import Data, RunData
 from degan.utils.command_names import INVITED
 from degan.worker import site_check
-from degan.worker.recipe import recipe
-from launch.new import experiment_text
+from launch.__main__ import main
 from tests.degan.data.test_holdout import listed, parts_of
 from tests.support.pictures import folder_of, found_in, make, save, save_dicom
 
@@ -370,18 +368,16 @@ def guessed(root):
     listed(root, "file,dx,Fall", [(f"{n}.png", "ab"[n // 20], f"F{n // 2}") for n in range(40)])
     for n in range(40):
         save(root / f"{n}_mask.png", outline(n % 8))
-    return {"masks": ["*_mask.png"], "label_column": "dx", "group_by": "Fall"}
 
 
-def test_a_new_experiment_has_the_guesses_as_settings(root, monkeypatch):
-    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
-    monkeypatch.setattr("degan.worker.recipe._batch_s", lambda *words: 1.0)
-    expected = guessed(root)
-    blocks = recipe({"root": str(root)}, 2, "gossip", False)["blocks"]
-    data = degan.settings.build(
-        degan.settings.parse(experiment_text("a", "folder", str(root), "gossip", 2, blocks))
-    ).data
-    assert {key: json.loads(json.dumps(getattr(data, key))) for key in expected} == expected
+def test_a_new_experiment_has_the_guesses_as_settings(root, tmp_path, monkeypatch, processes):
+    for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub"}.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.chdir(tmp_path)
+    guessed(root)
+    assert main(["new", "a", "--data", "folder", "--root", str(root)]) == 0
+    data = degan.settings.load("experiment.yaml").data
+    assert (data.masks, data.label_column, data.group_by) == (("*_mask.png",), "dx", "Fall")
     assert not prepare(data).warnings
 
 
