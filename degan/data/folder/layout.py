@@ -209,7 +209,7 @@ def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folde
     for its_role, path in (data.part_folders or {}).items():
         if (part := folders.get(normal(os.path.normpath(path)))) is None:
             raise DataError(f"data.part_folders: {tree} has no folder {path!r}; give its path relative to data.root")
-        parts[str(its_role)] = part
+        parts[its_role] = part
     inside = [file.path for part in parts.values() for file in part.pictures()]
     if len(known := set(inside)) < len(inside):
         raise DataError("data.part_folders: one folder holds another; give each part a folder of its own")

@@ -125,7 +125,7 @@ class Data(Settings, frozen=True):
     extra_images: tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...] = ()
     exclude: tuple[Text, ...] = ()
     masks: tuple[Text, ...] | None = None
-    part_folders: dict[Literal["train", "valid", "test"], Text] | None = None
+    part_folders: dict[Text, Text] | None = None
     label_file: Text | None = None
     file_column: Text | None = None
     label_column: Text | None = None
@@ -172,8 +172,10 @@ class Data(Settings, frozen=True):
                     f"data.{key}: applies only to data.name {' or '.join(names)}, not {self.name}; remove it"
                 )
 
-        if self.part_folders and "train" not in self.part_folders:
-            raise SettingsError("data.part_folders: train is missing; write {train: FOLDER, test: FOLDER}, or {}")
+        if self.part_folders and not {"train"} <= self.part_folders.keys() <= {"train", "valid", "test"}:
+            raise SettingsError(
+                "data.part_folders: expected train, and perhaps valid and test, as in {train: A, test: B}"
+            )
         if self.window and self.window[0] >= self.window[1]:
             raise SettingsError("data.window: expected [lowest, highest], such as [-1000, 400]; not centre and width")
         classes = self.class_names

@@ -164,7 +164,7 @@ def test_with_more_classes_the_head_is_new_and_test_images_stay(site, tmp_path):
         save(site.root / "c" / f"{number}.png", noise(200 + number))
     site.run = tmp_path / "second"
     code, log = site.train(networks=CLASSIFIER, init_from=str(earlier))
-    assert code == 0 and "are reinitialised: classifier." in log and test < site.parts()[1]
+    assert code == 0 and "these start untrained: c" in log and test < site.parts()[1]
 
 
 def test_weights_that_are_missing_or_of_another_model_are_refused(site, tmp_path):

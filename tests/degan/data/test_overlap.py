@@ -110,10 +110,10 @@ def test_earlier_test_images_train_where_there_are_new_ones(root):
 
 def test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out(root):
     paths = [f"a/{n}.png" for n in range(100)]
-    make(root, *paths[:50])
+    listed(root, "file,label,split", [(path, "a", "train" if n else "test") for n, path in enumerate(paths[:50])])
     trained = set(labels_of(started(root, "first")[0], "train"))
     make(root, *paths[:60])
-    for path in trained:
+    for path in (*trained, "labels.csv"):
         (root / path).unlink()
     started(root, "second", "first")
     make(root, *paths)
