@@ -77,7 +77,8 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None) -> C
 
 def _with_classes(settings: Experiment, saved: Saved, external: bool = False) -> Experiment:
     """The settings that read the data into the model's classes and channels."""
-    values = msgspec.structs.asdict(settings.data) | {"external": external}
+    values = msgspec.structs.asdict(settings.data)
+    values["external"] = external
     if saved.class_names and saved.sample_shape:
         values["classes"] = saved.class_names
     if settings.data.name == "folder" and saved.sample_shape[:1] in ((1,), (3,)):

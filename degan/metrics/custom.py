@@ -291,5 +291,6 @@ def _stateful_in(network: nn.Module, given: Any) -> list[Any]:
             variables = inspect.getclosurevars(given)
             candidates += [*variables.nonlocals.values(), *variables.globals.values()]
     for one in list(candidates):
-        candidates += one.values() if type(one) is dict else one if type(one) in (list, tuple) else ()
+        if isinstance(one, dict | list | tuple):
+            candidates += one.values() if isinstance(one, dict) else one
     return [one for one in candidates if task.is_stateful(one)]

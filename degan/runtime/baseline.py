@@ -178,12 +178,15 @@ class Judge:
             interval = paired.of_means(first.values[None], second.values[None], patients)
         else:
             interval = paired.of_wholes(_whole(first), _whole(second), patients, lambda: self.progress(1.0))
+        # A difference of shares lies between -1 and 1.
+        are_shares = all(isinstance(one, PerCase) and np.isin(one.values, (0, 1)).all() for one in (first, second))
+        bound = 1.0 if are_shares else LARGEST
         overall = Comparison(
             samples=len(patients),
             alone=first.value,
             together=second.value,
-            low=max(-LARGEST, interval.low),
-            high=min(LARGEST, interval.high),
+            low=max(-bound, interval.low),
+            high=min(bound, interval.high),
             metric=kind.word,
             better=kind.better,
             patients=len(np.unique(patients)),

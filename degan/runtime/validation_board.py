@@ -137,7 +137,7 @@ class ValidationBoard:
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
-        found = {}
+        found: dict[int, bool] = {}
         for server, peers in enumerate(self._bus.servers):
             found |= dict.fromkeys(peers, False)
             with contextlib.suppress(BusError):

@@ -300,7 +300,7 @@ class GanPair(Learner):
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "grid"))
         return self.sample(torch.randn(count, self.latent, generator=latents))
 
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], list[Metrics]]) -> list[Metrics]:
+    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
         """The metrics of samples of the moving average, for the same latents at each call."""
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "evaluation"))
         return evaluate(lambda count: self.sample(torch.randn(count, self.latent, generator=latents)))

@@ -411,7 +411,7 @@ class Learner:
         """`count` samples for a picture, float32 (count, *sample_shape) in [-1, 1]; None where there is no picture."""
         return None
 
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], list[Metrics]]) -> list[Metrics]:
+    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
         """An evaluator's metrics of this learner.
 
         Args:

@@ -118,7 +118,7 @@ def is_wanted(given: Sequence[Any]) -> bool:
 def has_other_targets(given: Sequence[Any]) -> bool:
     """Whether the first item has more than a sample, and no class label."""
     try:
-        first = next((one for part in given for one in datasets_of(part) if len(one)), [])
+        first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
         (item,) = user_code.call("dataset", _items, first, [0])
     except UsageError:
         return False
@@ -144,7 +144,7 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
         found = [[_split_label(one, number, split) for number in numbers.tolist()] for one, numbers in parts[:2]]
         classes, labels[:2] = agree(max(map(names_of, datasets), key=len), found)
 
-    sources = [RawSource(*part, of_part, classes) for part, of_part in zip(parts, labels, strict=True)]
+    sources = [RawSource(one, numbers, of_part, classes) for (one, numbers), of_part in zip(parts, labels, strict=True)]
     groups = []
     if patients is not None:
         of_parts = patients * 2 if len(datasets) == 1 else patients

@@ -139,7 +139,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
             return self
         if worker >= len(roots):
             raise SettingsError(f"data.root: lists {len(roots)} folders, and none for worker {worker}; add it")
-        values = msgspec.structs.asdict(self.data) | {"root": roots[worker], "roots": roots}
+        values = msgspec.structs.asdict(self.data)
+        values.update(root=roots[worker], roots=roots)
         if values.get("history"):
             folder = Path(values["history"])
             run = folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder

@@ -1,0 +1,163 @@
+"""The best round is chosen on validation data, once for all workers; `run.patience` ends the run."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+from torch import nn
+
+import degan
+from degan import user_code
+from degan.errors import SettingsError, UsageError
+from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.storage.runs import choice, state, verdict
+from degan.storage.runs.choice import Choice, Figure
+from degan.storage.runs.folder import read_run
+from tests.degan.reports.reading import text_of
+
+FEDERATED = {"name": "federated", "local_steps": 1, "fraction": 1}
+MODES = [
+    FEDERATED,
+    {"name": "partial_exchange", "slack": 0, "parts": 1},
+    {"name": "gossip", "graph": {"kind": "ring"}},
+]
+
+
+@pytest.fixture(autouse=True)
+def no_code_afterwards():
+    yield
+    user_code.give({})
+
+
+class Level(nn.Module):
+    """One number, which SGD at the rate 1 raises by exactly 1 in each step."""
+
+    def __init__(self):
+        super().__init__()
+        self.level = nn.Parameter(torch.zeros(1))
+
+    def forward(self, x):
+        return self.level.expand(len(x))
+
+
+def rising(outputs, targets):
+    return -outputs.mean()
+
+
+def squared(outputs, targets):
+    return {"mse": (outputs - targets).square()}
+
+
+def level_of(target, count):
+    return torch.zeros(count, 1), torch.full((count,), float(target))
+
+
+def sites(root, part):
+    """A root is `TARGET:COUNT` of the site's validation part. The test part is best at the step 9."""
+    target, count = map(int, root.split(":"))
+    return level_of(9, 6) if part == "test" else level_of(0, 7) if part == "train" else level_of(target, count)
+
+
+def trained(out, roots, mode=FEDERATED, resume=False, **run):
+    settings = {
+        "peers": len(roots),
+        "data": {"root": roots, "split": {"kind": "own"}, "batch_size": 2},
+        "optimiser": {"algorithm": "sgd", "lr": 1.0},
+        "mode": mode,
+        "run": {"steps": 10, "evaluate_every": 1, "baseline": False, **run},
+    }
+    parts = {"model": Level, "loss": rising, "metrics": squared, "data": sites}
+    return degan.train(settings, **parts, out=out, resume=resume, processes=False)
+
+
+def level(run, worker, best=False):
+    return pytest.approx(run.network(worker, best).level.item(), abs=1e-4)
+
+
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode["name"])
+def test_all_workers_keep_the_round_that_is_best_on_all_validation_cases(mode, tmp_path):
+    # The weighted mean of the targets is 4; the mean of the sites is 6, and no site has its best at either.
+    run = trained(tmp_path / "run", ["1:8", "7:1", "10:3", "5:0", "6:1"], mode)
+    assert [(level(run, worker, best=True), level(run, worker)) for worker in range(5)] == [(4, 10)] * 5
+    found = choice.read(run.folder / "w3").choice
+    assert found.best == 4 and found.value == pytest.approx((8 * 9 + 9 + 3 * 36 + 4) / 13, abs=1e-3)
+    if mode is FEDERATED:
+        text = text_of(run.folder)
+        assert "the best was 25 at step 4 (chosen on validation data)" in text and "optimistic" not in text
+
+
+@pytest.mark.parametrize("mode", [*MODES, {"name": "local"}], ids=lambda mode: mode["name"])
+def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(mode, tmp_path):
+    for resume in (False, True):
+        run = trained(tmp_path / "run", ["3:4", "3:2"], mode, resume, patience=2, steps=50, baseline=True)
+        assert [(level(run, worker, best=True), level(run, worker)) for worker in range(2)] == [(3, 5)] * 2
+        now = state.of_run(read_run(run.folder))
+        assert (now.name, now.step, now.steps) == ("finished", 5, 5)
+    found = verdict.read(run.folder / "w1")
+    if mode["name"] != "local":
+        # Alone it would be as far off after 5 batches, but it is taken after 3.
+        assert (found.batches, found.best_batches, found.overall.alone) == (5, 3, 36)
+        assert found.overall.together == pytest.approx(16)
+
+
+def test_a_resumed_run_remembers_its_best_round(tmp_path):
+    trained(tmp_path / "run", ["2:4", "2:2"], steps=6, checkpoint_every=1, keep_checkpoints=1)
+    run = trained(tmp_path / "run", ["2:4", "2:2"], resume=True, steps=9, checkpoint_every=1, keep_checkpoints=1)
+    assert Checkpoints(run.folder / "w1" / "checkpoints", 1).steps() == [2, 9] and level(run, 1, best=True) == 2
+
+
+def test_without_validation_data_the_best_is_that_of_the_test_data_and_is_called_optimistic(tmp_path):
+    run = trained(tmp_path / "run", ["1:0", "1:0"], checkpoint_every=1, record=True)
+    assert level(run, 0, best=True) == 9 and "optimistic" in text_of(run.folder)
+    assert '"validation"' not in (run.folder / "w0" / "sent.jsonl").read_text()
+
+
+def test_the_figures_pass_the_gate(tmp_path):
+    run = trained(tmp_path / "run", ["1:3", "1:2"], steps=3, record=True)
+    kinds = {json.loads(line).get("kind") for line in (run.folder / "w0" / "sent.jsonl").read_text().splitlines()}
+    assert {"validation", "best"} <= kinds
+
+
+def test_a_round_does_not_win_because_a_hard_site_is_absent():
+    first = Choice(metric="dice").after(1, [Figure(0, 0.9, 10), Figure(1, 0.3, 10)], patience=2)
+    second = first.after(2, [Figure(0, 0.8, 10)], patience=2)
+    assert (second.best, second.stale, second.ended) == (1, 1, None)
+    assert second.after(3, [], patience=2).ended == 3
+    assert second.after(3, [Figure(0, 0.91, 10), Figure(2, 0.1, 99)], patience=2).best == 3
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"run": {"patience": 2, "evaluate_every": 0}},
+        {"run": {"patience": 2}, "mode": {"name": "one_shot"}},
+        {"run": {"patience": 2}, "mode": {"name": "gossip", "noise": {"kind": "gaussian", "std": 1}}},
+    ],
+)
+def test_patience_is_refused_where_it_cannot_work(changes):
+    with pytest.raises(SettingsError, match="^run.patience"):
+        degan.settings.build(
+            {"name": "e", "peers": 2, "data": {"name": "digits"}, "classifier": {"name": "mlp"}} | changes
+        )
+
+
+def test_patience_is_refused_without_validation_data(tmp_path):
+    settings = {"data": {"name": "digits"}, "classifier": {"name": "mlp"}, "run": {"patience": 2}}
+    with pytest.raises((UsageError, degan.RunError), match="run.patience"):
+        degan.train(settings, out=tmp_path, processes=False)
+
+
+def test_a_generator_is_chosen_by_its_distance_from_the_validation_part(tmp_path):
+    settings = {
+        "data": {"name": "gaussian-ring", "validation": 0.1},
+        "model": {"name": "mlp", "hidden": 8},
+        "mode": {"name": "local"},
+        "run": {"steps": 6, "evaluate_every": 2, "evaluate_samples": 64},
+    }
+    run = degan.train(settings, out=tmp_path / "run", processes=False)
+    record, tested = choice.read(run.folder / "w0"), read_run(run.folder).measures["fid64_classifier"][0]
+    assert record.choice.best == min(record.curve, key=record.curve.get) and record.curve.keys() == {2, 4, 6}
+    assert all(0 < abs(value / tested[step] - 1) < 0.2 for step, value in record.curve.items())
+    assert Checkpoints(run.folder / "w0" / "checkpoints", 1).best_step() == record.choice.best
