@@ -57,9 +57,11 @@ def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
 
         report = sights[found["report"]].report if "report" in found else {}
         news = sights[found["news"]].news if "news" in found else {}
-        if number not in marks:
+        # One mark of degan 0.2.0 that does not fit shows that the study has changed since such records were left.
+        is_unnamed = number not in marks and len(of_marks) == len(marks)
+        if is_unnamed:
             report = report or ({} if number in named["report"] or origin else sight.report)
-        if number not in marks or lease is not None:
+        if is_unnamed or lease is not None:
             news = news or ({} if number in named["news"] else sight.news)
         mark = sights[found["mark"]].mark if "mark" in found else b""
         seated.append(Seated(dataclasses.replace(sight, lease=lease, news=news, report=report, mark=mark), origin))

@@ -12,13 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from tests.support.secured import tls_server
 from tests.support.studies import PLAIN, SITES, RealStudy, Site, Study, named_by
 
-EDITS = (
-    {"optimiser": {"lr": 0.001}},
-    {"optimiser": {"lr": 0.01}},
-    {"data": PLAIN["data"]},
-    # The sites do not compare their batch sizes.
-    {"data": PLAIN["data"] | {"batch_size": 4}},
-)
+# For each block its two values. The sites do not compare their batch sizes.
+EDITS = {"optimiser": (PLAIN["optimiser"], {"lr": 0.01}), "data": (PLAIN["data"], PLAIN["data"] | {"batch_size": 4})}
 
 
 class Life(RuleBasedStateMachine):
@@ -56,9 +51,10 @@ class Life(RuleBasedStateMachine):
         for number in range(len(self.study.seats)):
             self.invite(number)
 
-    @rule(change=st.sampled_from(EDITS), invites=st.booleans())
-    def edit(self, change, invites):
-        self.study.edit(**change)
+    @rule(block=st.sampled_from(sorted(EDITS)), invites=st.booleans())
+    def edit(self, block, invites):
+        self.study.edit(**{block: next(one for one in EDITS[block] if one != self.study.plain[block])})
+        self.report()
         if invites:
             self.invite_all()
 

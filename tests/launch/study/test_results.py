@@ -14,7 +14,7 @@ from degan.storage.runs import provenance, sites
 from launch.status import remote
 from peers.bus.redis.visitor import Sight
 from peers.types import Lease
-from tests.support.studies import STEPS, Site, Study, named_by
+from tests.support.studies import PLAIN, STEPS, Site, Study, named_by
 
 FOUR = ["berlin", "hamburg", "oslo", "paris"]
 
@@ -117,11 +117,12 @@ def test_a_site_with_other_class_names_has_no_figures(study):
     assert (study.report(), states(study)[:3]) == (0, ["other model", "finished", "finished"])
 
 
-def test_a_second_experiment_moves_the_first_aside(study):
+@pytest.mark.parametrize("change", [{"optimiser": {"lr": 0.01}}, {"data": PLAIN["data"] | {"batch_size": 4}}])
+def test_a_second_experiment_moves_the_first_aside(study, change):
     for site in invited(study):
         site.finish(1)
     study.report()
-    study.edit(optimiser={"lr": 0.01})
+    study.edit(**change)
     assert (study.report(), study.model(), figures(study), set(states(study))) == (0, None, [], {"other settings"})
     assert study.model(study.out / "earlier/1") == 1 and (study.out / "earlier/1/table.csv").exists()
 
@@ -207,7 +208,7 @@ def test_released_results_do_not_pass_for_those_of_a_changed_study(released, cha
         released.seats = ["lyon", *FOUR]
     else:
         released.edit(optimiser={"lr": 0.01})
-    assert (released.report(), released.model()) == (0, None) and "finished" not in states(released)
+    assert (released.report(), released.model()) == (0, None) and set(states(released)) == {"missing"}
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
