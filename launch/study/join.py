@@ -91,6 +91,9 @@ def run(
             raise UsageError(cause) from None
         if experiment.run.share_verdict and not invited.collects_verdicts:
             raise UsageError("run.share_verdict: this study does not collect verdicts; leave it out")
+        if kept := _keep_isolation(experiment, invited, log):
+            mine += kept
+            experiment = degan.settings.load(settings, mine, code=code)
         as_invited = _as_invited(settings, given, code) if own else None
         changed = _changed(experiment, as_invited) if as_invited else []
         _check_own_settings(experiment, invited)
@@ -215,21 +218,31 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
     if (experiment.security.study, experiment.security.inputs) != (invited.study_identity, invited.inputs):
         raise UsageError("security: the invitation decides security.study and security.inputs; leave them out")
 
-    # The invitation counts, also where its settings are incomplete without the site's.
-    theirs = msgspec.convert(degan.settings.parse(invited.settings).get("bus", {}), Bus)
-    mine, workers = experiment.bus, experiment.workers
-    if (theirs.begin_with or workers) == 1:
-        return
-    if mine.begin_with == 1:
-        key, value = "begin_with", str(theirs.begin_with or workers)
-    elif ALONE.index(mine.on_isolation) > ALONE.index(theirs.on_isolation):
-        key, value = "on_isolation", theirs.on_isolation
-    else:
-        return
-    raise UsageError(
-        f"bus.{key}: the study has {value}, so that no site trains its model alone; leave it out, or ask the leader "
-        "to change it for all sites"
+    if experiment.bus.begin_with == 1 and (needed := _bus_of(invited).begin_with or experiment.workers) > 1:
+        raise UsageError(
+            f"bus.begin_with: the study has {needed}, so that no site trains its model alone; leave it out, or ask the "
+            "leader to change it for all sites"
+        )
+
+
+def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
+    """The override that restores the study's `bus.on_isolation`, where the site's would let it train alone longer.
+
+    This is no error, because a site that never loses its peers trains the same with either value.
+    """
+    theirs, mine = _bus_of(invited), experiment.bus.on_isolation
+    if (theirs.begin_with or experiment.workers) == 1 or ALONE.index(mine) <= ALONE.index(theirs.on_isolation):
+        return []
+    log.warn(
+        f"warning: bus.on_isolation stays {theirs.on_isolation}, as in the study: with {mine} this site could use up "
+        "the study's steps alone; only the leader can change it"
     )
+    return [f"bus.on_isolation={theirs.on_isolation}"]
+
+
+def _bus_of(invited: invitation.Invitation) -> Bus:
+    """The study's block `bus`, which is complete also where other settings need the site's."""
+    return msgspec.convert(degan.settings.parse(invited.settings).get("bus", {}), Bus)
 
 
 def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:

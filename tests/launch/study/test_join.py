@@ -153,27 +153,32 @@ def test_a_check_names_all_that_is_wrong(study, started, capsys):
 
 
 @pytest.mark.parametrize(
-    ("of_study", "own", "is_refused"),
+    ("of_study", "own", "used"),
     [
-        ("on_isolation: wait", "bus.on_isolation=go_on", True),
-        ("on_isolation: wait", "bus.on_isolation=stop", True),
-        ("on_isolation: wait", "bus={lease_s: 4, begin_with: 2}", True),
-        ("on_isolation: wait", "bus.begin_with=1", True),
-        ("on_isolation: wait", "security.inputs=other", True),
-        ("on_isolation: stop", "bus.on_isolation=go_on", True),
-        ("on_isolation: stop", "bus.on_isolation=wait", False),
-        ("on_isolation: go_on", "bus.on_isolation=stop", False),
+        ("wait", "bus.on_isolation=go_on", "wait"),
+        ("wait", "bus.on_isolation=stop", "wait"),
+        ("wait", "bus={lease_s: 4, begin_with: 2}", "wait"),
+        ("stop", "bus.on_isolation=go_on", "stop"),
+        ("stop", "bus.on_isolation=wait", "wait"),
+        ("go_on", "bus.on_isolation=stop", "stop"),
     ],
 )
-def test_a_site_may_not_allow_itself_to_train_alone(study, started, of_study, own, is_refused):
-    edit(study, "on_isolation: wait", of_study)
-    assert main(["join", str(study.invite("hamburg")), "--set", own]) == (2 if is_refused else 0)
-    assert bool(started) != is_refused
+def test_a_site_trains_alone_no_longer_than_the_study_allows(study, started, capsys, of_study, own, used):
+    edit(study, "on_isolation: wait", f"on_isolation: {of_study}")
+    assert main(["join", str(study.invite("hamburg")), "--set", own]) == 0
+    assert config.load(study.file, settings_of(started[0])).bus.on_isolation == used
+    assert ("bus.on_isolation" in capsys.readouterr().err) == (used == of_study)
+
+
+@pytest.mark.parametrize("own", ["bus.begin_with=1", "security.inputs=other", "security.study=other"])
+def test_a_site_may_neither_begin_alone_nor_pass_for_another_experiment(study, started, own):
+    assert main(["join", str(study.invite("hamburg")), "--set", own]) == 2 and not started
 
 
 def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, started):
     edit(study, "begin_with: 2", "begin_with: 1")
     assert main(["join", str(study.invite("hamburg")), "--set", "bus.on_isolation=go_on"]) == 0
+    assert config.load(study.file, settings_of(started[0])).bus.on_isolation == "go_on"
 
 
 @pytest.mark.parametrize(("step", "code"), [(100, 2), (20, 0)])
