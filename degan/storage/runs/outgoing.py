@@ -462,7 +462,7 @@ KINDS = (
     ),
     Kind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
-        "control messages: requests for a model, to join and to stop, and that it leaves or has finished, with digests "
+        "control messages: requests for a model, to join and to stop, and that it leaves or finishes, with digests "
         "of its settings, class names and final weights",
         "always",
         _has_peers,
