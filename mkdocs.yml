@@ -49,6 +49,7 @@ nav:
           - Your own training loop: averaging.md
       - Using a run:
           - Report and dashboard: dashboard.md
+          - Evaluation: evaluation.md
           - Utility and verdict: verdict.md
           - Synthetic datasets: synthetic.md
           - Sweeps: sweeps.md

@@ -27,9 +27,14 @@ stringData:
       window: null
       plane: null
       extra_images: []
-      group_by: null
+      exclude: []
+      masks: null
+      part_folders: null
       label_file: null
+      file_column: null
       label_column: null
+      part_column: null
+      group_by: null
       label_map: {}
       validation: 0.0
     model: {name: dcgan, latent: 64, width: 32, image_size: 32}
@@ -67,7 +72,7 @@ stringData:
     bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s: 60.0,
       keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
       norm_gate: 10.0, offences: 10, threads: null}
-    security: {folder: null, study: null}
+    security: {folder: null, study: null, inputs: null}
     run:
       steps: 5000
       log_every: 10
