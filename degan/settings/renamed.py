@@ -1,8 +1,7 @@
 """The present names of the settings of degan 0.1, so that its run folders stay readable.
 
-A file of 0.1, and `--set` with a name of 0.1, have their present meaning; a run that begins with them has a warning. A
-removed key is ignored where it has the value that is now the only one, and in a stored run. No run can begin with any
-other value.
+A file of 0.1, and `--set` with a name of 0.1, have their present meaning; a run that begins or resumes with them has a
+warning. A variant that no longer exists becomes the nearest one that does, and its warning says which.
 """
 
 from __future__ import annotations
@@ -17,6 +16,11 @@ log = logging.getLogger(__name__)
 KEYS = {"mode.carry": "mode.exchange", "mode.hostile": "mode.byzantine", "bus.strikes": "bus.offences"}
 VALUES = {"mode.own": {"fresh": "immediate", "published": "delayed"}}
 GONE = {"mode.remote": "lump", "bus.minority": "pause"}
+# The other value of each removed key: the settings that replace it, and what they do.
+REPLACED: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
+    ("mode.remote", "hold"): ({}, "the peers' gradients are applied at once"),
+    ("bus.minority", "alone"): ({"bus.min_peers": 0}, "bus.min_peers is 0, so that a worker trains on alone"),
+}
 
 
 def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
@@ -26,13 +30,21 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
         is_start: whether a run begins with them.
 
     Raises:
-        SettingsError: a removed setting has a value that no run can have any more, or a setting has both its names.
+        SettingsError: a removed setting has a value that it never had, or a setting has both its names.
     """
-    found = {}
+    found, replaced = {}, {}
+    if flat.get("mode.carry") == "gradients" and flat.get("mode.updates") == "alternating":
+        _warn(is_start, "mode.updates: alternating now needs mode.exchange: parameters; the updates are simultaneous")
+        replaced["mode.updates"] = "simultaneous"
     for key, value in flat.items():
+        if (key, str(value)) in REPLACED:
+            settings, effect = REPLACED[key, value]
+            _warn(is_start, f"{key}: there is no {value!r} any more; {effect}")
+            replaced |= settings
+            continue
         if key in GONE:
             if is_start and value != GONE[key]:
-                raise SettingsError(f"{key}: there is no {value!r} any more, only what was {GONE[key]!r}; remove it")
+                raise SettingsError(f"{key}: there is no {value!r}, only what was {GONE[key]!r}; remove it")
             _warn(is_start, f"{key}: it is always {GONE[key]} now; remove it")
             continue
         if key in KEYS and KEYS[key] in flat:
@@ -43,7 +55,7 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
             _warn(is_start, f"{key}: {value} is the old name of {VALUES[key][value]}")
             value = VALUES[key][value]
         found[KEYS.get(key, key)] = value
-    return found
+    return found | replaced
 
 
 def _warn(is_start: bool, text: str) -> None:

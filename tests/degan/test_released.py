@@ -15,18 +15,16 @@ import pytest
 import config
 import launch.__main__ as launcher
 from degan.cli import compare, evaluate, export, generate, report
+from degan.data.shard import Shard
 from degan.metrics import classifier
+from degan.storage.artifacts.checkpoints import check_same_experiment, read
 from degan.storage.runs.folder import read_run
 from tests.golden.__main__ import FOLDERS
+from tests.golden.runs import live
 
 RELEASED = sorted(path.parent for path in (FOLDERS.parent / "released").glob("*/*/experiment.yaml"))
 # Settings of runs with which no run begins today, and what is said then.
-ENDED = {
-    "hold": "mode.remote: there is no 'hold' any more",
-    "minority": "bus.minority: there is no 'alone' any more",
-    "alternating": "mode.updates: alternating trains",
-    "federated": "mode.codec: float16 underflows",
-}
+ENDED = {"federated": "mode.codec: float16 underflows"}
 
 
 @pytest.fixture(params=RELEASED, ids=lambda path: path.name)
@@ -71,3 +69,17 @@ def test_a_run_that_cannot_go_on_names_the_setting(name, tmp_path, capsys):
     assert launcher.main(["local", str(run), "--out", str(run), "--resume", "latest"]) == 2
     said = capsys.readouterr().err
     assert ENDED[name] in said and said.count("\n") == 1
+
+
+@pytest.mark.parametrize("name", ["hold", "minority", "alternating", "auto"])
+def test_a_run_of_a_variant_that_is_gone_resumes(name, tmp_path, monkeypatch):
+    # Worker 1 borrows the checkpoint of worker 0, whose shard has one more sample.
+    monkeypatch.setattr(Shard, "load_state", lambda shard, state: None)
+    run = shutil.copytree(next(path for path in RELEASED if path.name == name), tmp_path / name)
+    shutil.copytree(run / "w0" / "checkpoints", run / "w1" / "checkpoints")
+    before = read(run / "w0" / "checkpoints" / "000008")
+    settings = config.load(run, ["peers=2", "run.steps=10", "run.evaluate_every=0"])
+    check_same_experiment(before, config.agreed(settings), name)
+    live(settings, run, resumes=True)
+    after = read(run / "w0" / "checkpoints" / "000010")
+    assert after.values["counters"]["generator"] - before.values["counters"]["generator"] in (2, 3)

@@ -31,7 +31,7 @@ from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import STORED_STUDY
-from degan.storage.artifacts.upgrade import upgrade
+from degan.storage.artifacts.upgrade import OUTDATED, upgrade
 from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_in
@@ -280,6 +280,7 @@ def read(folder: Path) -> Checkpoint:
         model, optimiser = load_file(folder / MODEL), load_file(folder / OPTIMISER)
     except (OSError, SafetensorError) as error:
         raise DamagedError(f"{folder} is not a complete checkpoint ({error})") from None
+    optimiser = {name: tensor for name, tensor in optimiser.items() if name not in manifest.get(OUTDATED, ())}
     return Checkpoint(
         int(manifest["step"]), model, optimiser, manifest["values"], manifest["agreed"], home=folder.parent.parent
     )

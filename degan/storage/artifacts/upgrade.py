@@ -3,15 +3,18 @@
 The files are the same. Settings have other names (`degan.settings.renamed`), and so have the values that the exchange
 keeps beside its arrays. A cursor is now a round and a number; in format 1 a cursor was a list of each.
 
-What always holds: the networks can be read. Where today's degan cannot go on with a run, `agreed` keeps a setting that
-no run of today has, and `check_same_experiment` refuses the resume by its name.
+With alternating updates a step had two rounds, one for each network. Such a checkpoint loses its cursors and the norms
+of its update filter, which counted those rounds. One with `remote: hold` loses the gradients that were still held back.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from degan.settings.renamed import GONE, renamed
+from degan.settings.renamed import renamed
+
+# The key of an upgraded manifest that names the tensors which no longer apply.
+OUTDATED = "outdated"
 
 
 def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
@@ -20,17 +23,15 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
     Raises:
         KeyError, TypeError, ValueError: not a manifest of format 1.
     """
-    before, values = manifest["agreed"], dict(manifest["values"])
-    agreed = renamed(before, is_start=False)
-    agreed |= {key: value for key, value in before.items() if key in GONE and value != GONE[key]}
+    agreed, values = renamed(manifest["agreed"], is_start=False), dict(manifest["values"])
+    outdated = []
     mode = dict(values.get("mode", {}))
     if "carry" in mode:
         rule = dict(mode.pop("carry"))
         broken = {"broken": rule["broken"]} if "broken" in rule else {}
         mode["rule"] = broken | {"offences": rule.get("strikes", [])}
-        rounds_a_step = max((len(rounds) for _, rounds, _ in mode["followed"].values()), default=1)
-        if rounds_a_step > 1:
-            agreed["rounds a step"] = rounds_a_step
+        if manifest["agreed"].get("mode.updates") == "alternating":
+            mode["followed"], outdated = {}, ["mode.norms"]
         mode["followed"] = {
             peer: [incarnation, rounds[-1], numbers[-1]]
             for peer, (incarnation, rounds, numbers) in mode["followed"].items()
@@ -38,4 +39,4 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
         if mode["parts"]:
             mode["parts"] = {("proposals" if name == "wishes" else name): x for name, x in mode["parts"].items()}
     values["mode"] = mode
-    return {**manifest, "agreed": agreed, "values": values}
+    return {**manifest, "agreed": agreed, "values": values, OUTDATED: outdated}

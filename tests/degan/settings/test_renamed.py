@@ -48,11 +48,26 @@ def test_an_old_setting_of_the_command_line_is_taken_with_a_warning(old, now, ca
     assert record.levelname == "WARNING" and old.partition("=")[0] in record.getMessage()
 
 
-# Settings of 0.1 with which no run begins today.
+@pytest.mark.parametrize(
+    ("old", "now", "key"),
+    [
+        (experiment({"remote": "hold"}), experiment({}), "mode.remote"),
+        (experiment({}, bus={"minority": "alone", "min_peers": 2}), experiment({}), "bus.minority"),
+        (
+            experiment({"carry": "gradients", "updates": "alternating"}),
+            experiment({"exchange": "gradients"}),
+            "mode.updates",
+        ),
+    ],
+)
+def test_a_variant_that_is_gone_becomes_the_nearest_one_with_a_warning(old, now, key, caplog):
+    assert config.build(old) == config.build(now)
+    assert caplog.records[0].getMessage().startswith(key)
+
+
+# Settings with which no run begins today.
 ENDED = [
-    (experiment({"remote": "hold"}), "mode.remote: there is no 'hold' any more"),
-    (experiment({}, bus={"minority": "alone"}), "bus.minority: there is no 'alone' any more"),
-    (experiment({"carry": "gradients", "updates": "alternating"}), "mode.updates: alternating"),
+    (experiment({"exchange": "gradients", "updates": "alternating"}), "mode.updates: alternating"),
     (
         experiment({"name": "federated", "optimiser_state": "average", "codec": "float16"}),
         "mode.codec: float16 underflows",

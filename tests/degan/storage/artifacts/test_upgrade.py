@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-from config import UsageError
-from degan.storage.artifacts.checkpoints import Checkpoint, check_same_experiment
-from degan.storage.artifacts.upgrade import upgrade
+from degan.storage.artifacts.upgrade import OUTDATED, upgrade
 from peers.types import Cursor
 
 
@@ -36,13 +32,9 @@ def test_rounds_of_a_leader_stay_as_they_are():
     assert upgrade(manifest())["values"]["mode"] == {}
 
 
-def test_a_checkpoint_that_no_run_can_continue_is_read_and_not_resumed():
-    """Its networks are as good as any other's. What today's exchange does not have is named at a resume."""
-    two_rounds = manifest(carry={"strikes": []}, followed={"1": ["a", [7, 6], [40, 35]]}, parts={})
-    held = manifest()
-    held["agreed"]["mode.remote"] = "hold"
-    for old, reason in ((two_rounds, "rounds a step is 2 there"), (held, "mode.remote is 'hold' there")):
-        found = upgrade(old)
-        checkpoint = Checkpoint(5, {}, {}, found["values"], found["agreed"])
-        with pytest.raises(UsageError, match=reason):
-            check_same_experiment(checkpoint, upgrade(manifest())["agreed"], "the checkpoint")
+def test_a_checkpoint_of_a_variant_that_is_gone_is_one_of_the_nearest():
+    old = manifest(carry={"strikes": []}, followed={"1": ["a", [7, 6], [40, 35]]}, parts={})
+    old["agreed"] |= {"mode.remote": "hold", "mode.updates": "alternating"}
+    found = upgrade(old)
+    assert found["agreed"] == upgrade(manifest())["agreed"] | {"mode.updates": "simultaneous"}
+    assert found["values"]["mode"]["followed"] == {} and found[OUTDATED] == ["mode.norms"]
