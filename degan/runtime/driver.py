@@ -121,6 +121,7 @@ class Driver:
         vars(self.algorithm).pop("random", None)
         steps = self._settings.run.steps
         self.algorithm.lr_share = share(self._settings.optimiser, min(max(step, 1), steps), steps)
+        self.training.variances.is_last_step = step >= steps
         self.training.begin(next_batch)
 
     def provide(self, **attributes: object) -> None:
@@ -164,7 +165,7 @@ class Driver:
         if given is not None:
             kind = type(given).__name__
             raise UsageError(f"{self._name}.step returns a {kind}, and nothing reads it; assign it: self.model = ...")
-        self.training.variances.check()
+        self.training.variances.warn()
         return self.training.losses
 
     def choose(self, live: list[int], sampler: Sampler | None = None) -> list[int]:

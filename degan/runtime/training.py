@@ -277,9 +277,9 @@ class Training:
 
     def end(self) -> None:
         """Update the moving average after the steps that were taken. Raises as `Variances.check`."""
-        self.variances.check()
         for section, steps in self.taken.items():
             self.learner.average(section, steps)
+        self.variances.check()
 
 
 def check_vector(vector: object, name: str = "this") -> None:

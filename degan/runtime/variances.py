@@ -1,13 +1,14 @@
 """The check that an algorithm has not made a running variance of BatchNorm negative.
 
 `self.model` ends with the running statistics. A mean of variances is a variance, but momentum or any other
-extrapolation can pass zero. Training does not read them, so the losses look fine while every evaluation is NaN.
+extrapolation can pass zero. Training does not read them, so the losses look fine while every evaluation is NaN. Later
+steps may make the variance positive again, so it is logged at once, and an error only in the result of the last step.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import nn
@@ -15,16 +16,26 @@ from torch import nn
 from degan.errors import UsageError
 from degan.settings.schema.modes.base import ModeSettings
 from degan.training.learner import Learner
+from degan.training.names import AVERAGE
 
 BUFFER = "running_var"
+FIX = (
+    "self.model ends with the running statistics, which may only be averaged: apply momentum and other steps to "
+    "self.model[self.trained] alone"
+)
+OF_PEERS = "a peer has sent it, or mode.codec is too coarse for it"
 
 
 class Variances:
-    """The running variances of one worker's networks."""
+    """The running variances of one worker's networks.
+
+    Attributes:
+        is_last_step: whether the networks are those of the run's last step.
+    """
 
     def __init__(self, mode: ModeSettings, learner: Learner, log: Callable[[str], None]):
         self._mode, self._learner, self._log = mode, learner, log
-        self._is_due = self._has_logged = False
+        self._is_due = self._has_logged = self.is_last_step = False
 
     def note_load(self) -> None:
         """Note that new values were loaded into the networks."""
@@ -32,39 +43,47 @@ class Variances:
 
     @functools.cached_property
     def _layers(self) -> dict[str, nn.Module]:
-        return {
-            name: layer
-            for network, module in self._learner.trained_modules.items()
-            for name, layer in module.named_modules(prefix=network)
-            if isinstance(getattr(layer, BUFFER, None), torch.Tensor)
-        }
+        return _with_variances(self._learner.trained_modules)
+
+    def warn(self) -> None:
+        """Log the first negative variance among the values that were loaded since the last call."""
+        is_due, self._is_due = self._is_due, False
+        if is_due and not self._has_logged and (found := _negative(self._layers)):
+            self._has_logged = True
+            self._log(f"{found}; {FIX if self._mode.is_own else OF_PEERS}")
 
     def check(self) -> None:
-        """Check the values that were loaded since the last call.
+        """As `warn`; in the last step also check the network that the run shows.
 
         A built-in algorithm only averages variances. There the cause is a peer or a codec, and a peer must not be able
-        to stop this worker, so it is logged once.
+        to stop this worker.
 
         Raises:
-            UsageError: a custom algorithm has left a variance with which its layer gives NaN.
+            UsageError: a custom algorithm has left a variance with which that network gives NaN.
         """
-        is_due, self._is_due = self._is_due, False
-        if not is_due or self._has_logged or not self._layers:
-            return
-        variances = [getattr(layer, BUFFER).detach() for layer in self._layers.values()]
-        if not torch.cat([one if one.dim() == 1 else one.reshape(-1) for one in variances]).min() < 0:
-            return
-        for (name, layer), variance in zip(self._layers.items(), variances, strict=True):
-            if (lowest := float(variance.min())) < -getattr(layer, "eps", 0.0):
-                return self._report(
-                    f"{name}.{BUFFER} is {lowest:.2g}, and with a negative variance BatchNorm gives NaN"
-                )
+        self.warn()
+        if self.is_last_step and self._has_logged and self._mode.is_own:
+            networks = self._learner.modules
+            shown = AVERAGE if AVERAGE in networks else next(iter(networks))
+            if found := _negative(_with_variances({shown: networks[shown]})):
+                raise UsageError(f"{self._mode.algorithm}: {found}; {FIX}")
 
-    def _report(self, found: str) -> None:
-        if self._mode.is_own:
-            raise UsageError(
-                f"{self._mode.algorithm}: {found}; self.model ends with the running statistics, which may only be "
-                "averaged: apply momentum and other steps to self.model[self.trained] alone"
-            )
-        self._has_logged = True
-        self._log(f"{found}; a peer has sent it, or mode.codec is too coarse for it")
+
+def _with_variances(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+    return {
+        name: layer
+        for network, module in networks.items()
+        for name, layer in module.named_modules(prefix=network)
+        if isinstance(getattr(layer, BUFFER, None), torch.Tensor)
+    }
+
+
+def _negative(layers: Mapping[str, nn.Module]) -> str:
+    """The first variance with which its layer gives NaN, in words; "" where there is none."""
+    variances = [getattr(layer, BUFFER).detach() for layer in layers.values()]
+    if not variances or not torch.cat([one if one.dim() == 1 else one.reshape(-1) for one in variances]).min() < 0:
+        return ""
+    for (name, layer), variance in zip(layers.items(), variances, strict=True):
+        if (lowest := float(variance.min())) < -getattr(layer, "eps", 0.0):
+            return f"{name}.{BUFFER} is {lowest:.2g}, and with a negative variance BatchNorm gives NaN"
+    return ""

@@ -280,9 +280,25 @@ class OvershootingLeader(OnRounds):
         return {"model": shared["model"] + 30 * (answers.mean("model") - shared["model"])}
 
 
-def test_a_negative_variance_stops_the_run_with_its_cause():
+class Recovering(Algorithm):
+    def step(self):
+        self.model[self.trained.stop :] = -1 if self.t == 1 else 1
+
+
+def test_a_variance_that_becomes_positive_again_is_only_logged():
+    lines = []
+    driver = driver_of(experiment_of(Recovering, more=BATCH_NORM | {"run": {"steps": 2}}), lines.append)
+    for step in (1, 2):
+        driver.step(step, stream(0))
+        driver.training.end()
+    assert sum("running_var" in line and "self.trained" in line for line in lines) == 1
+
+
+def test_a_negative_variance_in_the_result_stops_the_run_with_its_cause():
+    driver = driver_of(experiment_of(Overshooting, more=BATCH_NORM | {"run": {"steps": 1}}))
+    driver.step(1, stream(0))
     with pytest.raises(UsageError, match=r"running_var.*self\.trained"):
-        driver_of(experiment_of(Overshooting, more=BATCH_NORM)).step(1, stream(0))
+        driver.training.end()
     with pytest.raises(UsageError, match=r"running_var.*self\.trained"):
         Team(experiment_of(OvershootingLeader, workers=1, more=BATCH_NORM | {"run": {"steps": 1}})).run()
 
