@@ -2,7 +2,7 @@
 
 | method | becomes |
 | --- | --- |
-| `training_step` | the loss |
+| `training_step` | the loss; None skips the batch |
 | `validation_step`, else `test_step` | the metrics: what it logs, else what it returns |
 | `on_validation_epoch_end`, `on_test_epoch_end` | more metrics, in a module that has objects of torchmetrics |
 | `configure_optimizers` | the optimiser and its schedulers |
@@ -44,6 +44,10 @@ CONSTANTS = {"current_epoch": "0", "global_step": "0", "logger": "None"}
 PLAIN = "_degan_plain"
 
 Function = Callable[..., Any]
+
+
+class SkippedBatchError(UsageError):
+    """`training_step` has returned None. Training skips the batch; where a loss is needed, it is an error."""
 
 
 class Timed(NamedTuple):
@@ -126,7 +130,8 @@ def _try(network: nn.Module, methods: Mapping[str, Function], batch: Any) -> Non
                 why = f"optimises manually (automatic_optimization); {fix}"
                 raise user_code.refusal(TRAINING, methods[TRAINING], why)
             if batch is not None:
-                loss(network, batch)
+                with contextlib.suppress(SkippedBatchError):
+                    loss(network, batch)
         if optimiser is not None and user_code.optional("optimiser") is None:
             optimiser(network)
 
@@ -207,6 +212,10 @@ def _loss(method: Function) -> Function:
     def loss(model: nn.Module, batch: Any) -> Any:
         result, logged = step(model, batch)
         value = result.get("loss") if isinstance(result, Mapping) else result
+        if result is None:
+            raise SkippedBatchError(
+                f"your {TRAINING} returns None for the test data; add a {VALIDATION} for the metrics"
+            )
         if others := [name for name, one in logged.items() if one is not value]:
             user_code.warn(f"of your {TRAINING} degan records the loss alone; log {', '.join(others)} in {VALIDATION}")
         return result

@@ -227,7 +227,7 @@ class Training:
             return 0
         self.writes.before_change()
         sums: dict[str, float] = {}
-        steps = 0
+        steps = skipped = 0
         for batch in self.data(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
             for section in self._sections:
@@ -240,10 +240,13 @@ class Training:
                 if is_fine:
                     self.learner.apply(section, gradient)
                     self.taken[section] += 1
+                elif self.learner.has_skipped:
+                    self.learner.skip_step()
+                    skipped += 1
                 for name, value in losses.items():
                     sums[name] = sums.get(name, 0.0) + value / self.steps
-        if self.time_s is not None:
-            sums = {name: total * self.steps / steps for name, total in sums.items()}
+        if self.time_s is not None or skipped:
+            sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
         self.losses.update(sums | self._notes)
         return steps
 

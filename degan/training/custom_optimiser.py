@@ -4,7 +4,8 @@ It steps the network's own parameters, which are views of the learner's vector. 
 
 * for a checkpoint, exactly: tensors, and a JSON tree of all else (`saved`, `restore`), so that nothing is pickled;
 * for a peer, such as a worker that joins: one float32 vector of the shared parameters' state (`read`, `write`). A trial
-  step shows its layout. An optimiser with a closure has a history that grows, and no such vector.
+  step shows its layout. An optimiser with a closure has a history that grows, and no such vector. Nor has one that
+  cannot take the trial step, because it reads what a backward pass leaves, such as per-sample gradients.
 
 With a scheduler both forms also have the number of steps taken.
 """
@@ -65,6 +66,7 @@ class CustomOptimiser(Descent):
 
     Attributes:
         needs_closure: whether a step computes more gradients of its own.
+        needs_backward: whether a step fails without a backward pass before it.
         taken, epoch_steps: the steps so far, and those of one epoch; the clock of the schedulers.
 
     Raises:
@@ -90,6 +92,8 @@ class CustomOptimiser(Descent):
         self._begin()
         closure = inspect.signature(self._inner.step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is closure.empty
+        self.needs_backward = isinstance(before, CustomOptimiser) and before.needs_backward
+        self._own_gradient: torch.Tensor | None = None
         self._layout: list[Entry] = before._layout if isinstance(before, CustomOptimiser) else self._try()
         if isinstance(before, CustomOptimiser):
             self.taken, self.epoch_steps = before.taken, before.epoch_steps
@@ -113,7 +117,12 @@ class CustomOptimiser(Descent):
         for group in groups:
             group.gradient.fill_(TRIED)
         self._flat.has_gradient = True
-        self.step()
+        try:
+            self.step()
+        except UsageError:
+            # A mistake in the step shows again after the first real pass.
+            self.needs_backward = True
+            self._inner.state.clear()
         layout = [
             Entry(index, key, value.to("meta"), value.device)
             if isinstance(value, torch.Tensor)
@@ -146,7 +155,23 @@ class CustomOptimiser(Descent):
             for mine, group in zip(self._inner.param_groups, groups, strict=True):
                 mine.update({key: group[key] for key in MOMENTA if key in group})
 
+    def before_pass(self) -> None:
+        """Let the optimiser drop what the last backward pass has left for it, as a plain loop does."""
+        if self.needs_backward:
+            with self._gradients():
+                user_code.call("optimiser's zero_grad", self._inner.zero_grad)
+
+    def after_pass(self) -> None:
+        """Note the gradient of the backward pass."""
+        if self.needs_backward:
+            self._own_gradient = self._flat.gradient.clone()
+
     def step(self) -> None:
+        if self._own_gradient is not None and not torch.equal(self._own_gradient, self._flat.gradient):
+            user_code.warn(
+                "your optimiser needs the backward pass, and the algorithm has changed the gradient since; if the "
+                "optimiser computes its own gradient, that change is lost, so use an algorithm that averages weights"
+            )
         self._follow_schedule()
         self.taken += 1
         if (share := self.rate / self._base_rate) != self._share or self._schedule is not None:
@@ -163,7 +188,9 @@ class CustomOptimiser(Descent):
         """The gradients as the optimiser needs them; local parameters have none after their one step."""
         hidden = [] if self._flat.has_gradient else self._local
         sparse = self._parameters + self._local if isinstance(self._inner, torch.optim.SparseAdam) else []
-        kept = {parameter: parameter.grad for parameter in (*hidden, *sparse)}
+        # An optimiser that computes its own gradients puts them in the place of the views.
+        replaced = self._parameters + self._local if self.needs_backward else []
+        kept = {parameter: parameter.grad for parameter in (*hidden, *sparse, *replaced)}
         for parameter in sparse:
             parameter.grad = None if parameter.grad is None else parameter.grad.to_sparse(1)
         for parameter in hidden:
@@ -196,7 +223,7 @@ class CustomOptimiser(Descent):
     def sizes(self) -> dict[str, int]:
         # The first value is 1 once there is a state.
         size = sum(entry.size for entry in self._layout) + len(self._clock)
-        return {CUSTOM_STATE: 1 + size} if size and not self.needs_closure else {}
+        return {CUSTOM_STATE: 1 + size} if size and not (self.needs_closure or self.needs_backward) else {}
 
     @property
     def _clock(self) -> list[int]:

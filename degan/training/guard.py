@@ -56,11 +56,13 @@ class NonFiniteGuard:
         """
         before = self._learner.snapshot()
         gradient, losses = self._learner.gradients(section, batch)
-        if isinstance(gradient, torch.Tensor):
+        if self._learner.has_skipped and self.is_sound():
+            return gradient, losses, False
+        if isinstance(gradient, torch.Tensor) and losses:
             losses, is_fine = self._copied(gradient, losses)
             is_fine = self._count(is_fine)
         else:
-            is_fine = self.allows(gradient, self.is_sound())
+            is_fine = self.allows(to_numpy(gradient), self.is_sound())
         if not is_fine:
             self._learner.restore(before)
             gradient[:] = 0

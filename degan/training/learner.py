@@ -88,6 +88,7 @@ class Learner:
         losses: the names of the losses that `gradients` returns.
         classes: the number of classes of the data.
         samples: how many its worker holds; set by whoever has the shard.
+        has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
 
     Raises:
         UsageError: a tensor of a network cannot be trained or saved, or the host has too little memory.
@@ -97,6 +98,7 @@ class Learner:
     losses: tuple[str, ...]
     classes: int
     samples = 1
+    has_skipped = False
 
     def __init__(
         self,
@@ -352,6 +354,9 @@ class Learner:
         for name in self._networks_in(section):
             self._optimisers[name].step()
             self._step_local(name)
+
+    def skip_step(self) -> None:
+        """In the place of `apply` after a skipped batch, which still counts for a schedule; here there is none."""
 
     def _step_local(self, name: str) -> None:
         """Apply the newest gradient of a network's local parameters, once, and update their EMA."""

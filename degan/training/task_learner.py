@@ -14,6 +14,7 @@ from degan.data.base import Batch
 from degan.data.shard import Shard
 from degan.models import classifiers
 from degan.models.evaluating import evaluating
+from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
 from degan.training.frozen import Frozen
@@ -86,16 +87,30 @@ class TaskLearner(Learner):
         """The gradient of the task's loss, and its figures by name."""
         assert batch is not None, "a task has one section"
         self._batch = on_device(batch, not self.sample_shape, self.device)
-        return self._answer(section, dict(zip(self.losses, self._backward(), strict=True)))
+        figures = self._backward()
+        return self._answer(section, {} if self.has_skipped else dict(zip(self.losses, figures, strict=True)))
+
+    def skip_step(self) -> None:
+        if self.custom_optimiser is not None:
+            self.custom_optimiser.taken += 1
 
     def _backward(self) -> list[torch.Tensor]:
         """Compute the gradient on the newest batch; returns the figures, the loss first."""
-        flat = self._first
-        figures = flat.run(self._task.step, self._batch)
+        flat, optimiser = self._first, self.custom_optimiser
+        if optimiser is not None:
+            optimiser.before_pass()
+        try:
+            figures, self.has_skipped = flat.run(self._task.step, self._batch), False
+        except SkippedBatchError:
+            flat.clear_gradient()
+            flat.has_gradient, self.has_skipped = False, True
+            return [flat.gradient.new_zeros(())]
         # After the pass, in which user code may have called `zero_grad`.
         flat.clear_gradient()
         self._task.backward(figures[0])
         self.clip(flat)
+        if optimiser is not None:
+            optimiser.after_pass()
         return [figure.detach().float() for figure in figures]
 
     @torch.no_grad()

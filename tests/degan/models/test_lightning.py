@@ -16,6 +16,7 @@ import degan.settings
 from degan import user_code
 from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.runtime.training import Training
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import build
 from tests.support import tasks
@@ -253,3 +254,36 @@ def test_a_real_lightning_module_ends_with_the_weights_and_metrics_of_its_traine
     last = {line["metric"]: line["value"] for line in run.metrics() if line["step"] == 5}
     for name in ("val_mae", "val_mse"):
         assert last[name] == pytest.approx(trainer.callback_metrics[name].item(), rel=1e-3)
+
+
+def test_a_skipped_batch_is_no_step_and_no_loss():
+    def step(self, batch):
+        return Regression.training_step(self, batch, 0) if batch[1].any() else None
+
+    def halving(one):
+        return each(schedulers.ExponentialLR(one, 0.5), interval="step")
+
+    module = type("Skipping", (scheduled(halving),), {"training_step": step})
+    setup = set_up(module, {"run": {"evaluate_every": 0}})
+    batches = [(INPUTS[:4], torch.full((4,), target)) for target in (1.0, 0.0, 2.0)]
+    training = Training(setup.settings, setup.learner, pytest.fail, steps=3)
+    training.begin(iter([Batch(batch, batch[1]) for batch in batches]).__next__)
+    training.train()
+
+    plain, losses = module(), []
+    plain.log = lambda *_: None
+    scheduler = plain.configure_optimizers()["lr_scheduler"]["scheduler"]
+    for batch in batches:
+        plain.zero_grad()
+        if (result := plain.training_step(batch)) is not None:
+            result["loss"].backward()
+            losses.append(result["loss"].item())
+        scheduler.optimizer.step()
+        scheduler.step()
+    assert torch.equal(tasks.weights(setup), nn.utils.parameters_to_vector(plain.parameters()))
+    assert training.losses == {"train_loss": pytest.approx(sum(losses) / 2)}
+
+
+def test_a_step_that_never_returns_a_loss_is_refused():
+    with pytest.raises(UsageError, match="returns nothing for every batch"):
+        set_up(changed(training_step=lambda self, batch: None))
