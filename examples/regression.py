@@ -9,17 +9,17 @@ from torch import nn
 import degan
 
 TABLE, TARGET = Path("diabetes.csv"), "progression"
-FEATURES = ["age", "sex", "bmi", "bp", "s1", "s2", "s3", "s4", "s5", "s6"]
+FEATURES = {"age": (50, 15), "sex": (1.5, 0.5), "bmi": (25, 5), "bp": (95, 15), "s3": (50, 15), "s5": (4.5, 0.5)}
 
 
-def dataset():
-    rows = csv.DictReader(TABLE.read_text(encoding="utf-8-sig").splitlines())
-    table = np.float32([[row[name] for name in (*FEATURES, TARGET)] for row in rows])
-    return table[:, :-1], table[:, -1:]
+def dataset():  # All sites scale by the same (centre, spread); their own statistics would hide how they differ.
+    rows = list(csv.DictReader(TABLE.read_text(encoding="utf-8-sig").splitlines()))
+    inputs = [[(float(row[name]) - centre) / spread for name, (centre, spread) in FEATURES.items()] for row in rows]
+    return np.float32(inputs), np.float32([[row[TARGET]] for row in rows])
 
 
-def model():  # BatchNorm standardises the columns with the statistics of all workers.
-    return nn.Sequential(nn.BatchNorm1d(len(FEATURES)), nn.Linear(len(FEATURES), 64), nn.ReLU(), nn.Linear(64, 1))
+def model():
+    return nn.Sequential(nn.Linear(len(FEATURES), 64), nn.ReLU(), nn.Linear(64, 1))
 
 
 def metrics(outputs, targets):
@@ -35,5 +35,5 @@ if __name__ == "__main__":
         from sklearn.datasets import load_diabetes
 
         table = np.column_stack(load_diabetes(return_X_y=True, scaled=False))
-        np.savetxt(TABLE, table, "%g", ",", header=",".join([*FEATURES, TARGET]), comments="")
+        np.savetxt(TABLE, table, "%g", ",", header=f"age,sex,bmi,bp,s1,s2,s3,s4,s5,s6,{TARGET}", comments="")
     degan.train(settings, model=model, loss=loss, metrics=metrics, data=dataset)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 import degan
@@ -97,3 +98,15 @@ def test_lora_trains_and_saves_the_adapters_alone():
     first, last = ends("runs/lora", "loss")
     adapters = load_file("adapters/adapter_model.safetensors")
     assert last < first - 0.1 and all("lora_" in name and one.any() for name, one in adapters.items())
+
+
+def test_the_regression_scales_a_patient_alike_at_every_site():
+    example = runpy.run_path("regression.py")
+    header = ",".join([*example["FEATURES"], example["TARGET"]])
+    found = []
+    for others in (30, 80):
+        rows = [[55, 1, 25, 95, 50, 4.5, 100], [others, 2, 30, 90, 40, 5, 200]]
+        np.savetxt("diabetes.csv", rows, "%g", ",", header=header, comments="")
+        torch.manual_seed(0)
+        found.append(example["model"]().train()(torch.from_numpy(example["dataset"]()[0]))[0])
+    assert torch.equal(*found)
