@@ -463,11 +463,7 @@ class Maker:
         if self._is_the_data:
             return [self._given]
         if root is None and self.root is not None and self.root.default is self.root.empty:
-            fix = "set data.root, or give a site's --root"
-            if len(inspect.signature(self._given).parameters) > 1 or not Path("train").is_dir():
-                raise UsageError(f"your dataset needs its {self.root.name}; {fix}")
-            # Version 0.1.0 gave the part to the only parameter, whatever its name.
-            warn(f"your dataset gets the folders train and test as its {self.root.name}; for another, {fix}")
+            return self._without_root(self.root.name)
 
         function = self._with(root)
         if _of_part(function) is None:
@@ -483,6 +479,23 @@ class Maker:
                 warn(f"your dataset has no part {name}: {error.__context__}")
                 found = []
             parts.append([] if found is None and name == "test" else found)
+        return parts
+
+    def _without_root(self, name: str) -> list[Any]:
+        """Version 0.1.0 gave the part to the only required parameter, whatever its name. Raises UsageError."""
+        fix = "set data.root, or give a site's --root"
+        others = [one for one in inspect.signature(self._given).parameters.values() if one.name != name]
+        if any(
+            one.name == "part" or one.name in (*PARTS, *BOOLEAN_PARTS) and one.default is one.empty for one in others
+        ):
+            raise UsageError(f"your dataset needs its {name}; {fix}")
+        try:
+            parts = [self.part(part) for part in ("train", "test")]
+        except UsageError as error:
+            raise UsageError(
+                f"your dataset needs its {name}; {fix}. With train and test in its place, {error}"
+            ) from None
+        warn(f'your dataset gets "train" and "test" as its {name}; call it part, or {fix}')
         return parts
 
     def part(self, name: str, root: str | None = None) -> Any:

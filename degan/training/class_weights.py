@@ -1,4 +1,4 @@
-"""The weights that belong to one class, so that a warm start can match classes by name.
+"""What a network's weights have to do with classes, so that a warm start and other sites can match them by name.
 
 Nothing is inferred from a layer's name. A classifier's head is the layer whose rows, when permuted, permute the logits
 alike. A conditional GAN's class axes are those that grow when the pair is built for one more class.
@@ -9,16 +9,23 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import nn
 
 from degan import models
+from degan.data.base import Batch, Source
+from degan.data.custom import raw_labels
+from degan.errors import UsageError
 from degan.models.evaluating import evaluating
+from degan.settings.schema.data import NONE, Own
 from degan.settings.schema.experiment import Experiment
+from degan.training.keep_local import LAST_LAYER, local_tensors
 from degan.training.learner import Learner
 from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes
+from degan.utils.seeds import libraries_seeded
 
 # By NETWORK.TENSOR, the axes that have one entry for each class.
 Axes = dict[str, tuple[int, ...]]
@@ -35,6 +42,48 @@ def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | No
         return folded.index(name.casefold()) if is_unique else None
 
     return [label_of(name) for name in names]
+
+
+def shared_classes(learner: Learner, settings: Experiment, source: Source) -> tuple[str, ...]:
+    """The classes on which sites with their own data must agree.
+
+    Those that a raw dataset lists count too, unless each site keeps its own last layer, or other labels give the same
+    gradient, as for an autoencoder.
+    """
+    names, networks = source.class_names, learner.trained_modules
+    if not isinstance(settings.data.split, Own) or not names or names == source.classes:
+        return source.classes
+    local, last = (local_tensors(patterns, networks)[CLASSIFIER] for patterns in (settings.keep_local, [LAST_LAYER]))
+    return source.classes if last <= local or _ignores_labels(learner, settings, source) else names
+
+
+def _ignores_labels(learner: Learner, settings: Experiment, source: Source) -> bool:
+    if settings.data.label_column == NONE:
+        return True
+    with seeded(0):
+        items = source.items(np.linspace(0, len(source) - 1, settings.data.batch_size).astype(int))
+    key = raw_labels.key_of(items[0], settings.data.label_column)
+    labels = [raw_labels.label_at(item, key) for item in items]
+    if not all(isinstance(label, int) for label in labels):
+        # A name means the same at every site, and a mask's numbers do not.
+        return key is not None
+
+    count = max(len(source.class_names), 2)
+    shifted = [
+        raw_labels.with_label(one, key, (int(label or 0) + 1) % count) for one, label in zip(items, labels, strict=True)
+    ]
+    gradients = []
+    for some in (items, shifted):
+        bring_back = learner.put_aside()
+        try:
+            with seeded(0, learner.device), libraries_seeded(0):
+                batch = Batch(source.collate(some), torch.zeros(len(some), dtype=torch.int64))
+                gradients.append(torch.as_tensor(learner.gradients((0, learner.size), batch)[0]).clone())
+        except UsageError:
+            return False
+        finally:
+            bring_back()
+    return not learner.has_skipped and bool(gradients[0].any()) and torch.allclose(gradients[0], gradients[1])
 
 
 def class_axes(learner: Learner, settings: Experiment) -> Axes | None:

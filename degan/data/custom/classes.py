@@ -17,6 +17,7 @@ import numpy as np
 from torch.utils.data import Subset
 
 from degan.data.custom.given import LABELS, array_of, is_one_hot
+from degan.data.names import few
 from degan.errors import DataError, UsageError
 
 _LONGEST = 60
@@ -53,8 +54,11 @@ def label_of(given: Any) -> Label:
     raise ValueError(f"has the label {shown}; expected a class's number or name, or a one-hot vector")
 
 
-def names_of(dataset: Any) -> tuple[str, ...]:
+def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
     """The names of a dataset's classes: its `classes`, or those among the `features` of Hugging Face.
+
+    Args:
+        column: `data.label_column`.
 
     Returns:
         Nothing where the dataset does not name them.
@@ -63,10 +67,11 @@ def names_of(dataset: Any) -> tuple[str, ...]:
         UsageError: the names have no order.
     """
     if isinstance(dataset, Subset):  # as `random_split` gives it
-        return names_of(dataset.dataset)
+        return names_of(dataset.dataset, column)
     names, features = getattr(dataset, "classes", None), getattr(dataset, "features", None)
     if names is None and isinstance(features, Mapping):
-        names = next((features[key].names for key in LABELS if hasattr(features.get(key), "names")), None)
+        keys = LABELS if column is None else (column,)
+        names = next((features[key].names for key in keys if hasattr(features.get(key), "names")), None)
     if names is None or callable(names):
         return ()
     if isinstance(names, int):
@@ -80,6 +85,20 @@ def names_of(dataset: Any) -> tuple[str, ...]:
     if isinstance(names, set | frozenset):
         raise UsageError("your dataset's classes are a set, which has no order; give a list")
     return tuple(map(str, names))
+
+
+def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
+    """The labels of a part that change if it is numbered by the classes of all parts, `names`, and not by its `own`.
+
+    Raises:
+        DataError: a class has another label in each, and neither has all classes.
+    """
+    moved = {label: names.index(name) for label, name in enumerate(own) if name in names and names[label] != name}
+    if moved and not set(own) <= set(names):
+        raise DataError(
+            f"the parts of your dataset have other classes, {few(names)} and {few(own)}; give all parts the same ones"
+        )
+    return moved
 
 
 def agree(names: Sequence[str], parts: Sequence[Sequence[Label]]) -> tuple[tuple[str, ...], list[np.ndarray]]:

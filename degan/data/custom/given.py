@@ -8,6 +8,7 @@
 | `{"x_train": pictures, "y_train": labels, "x_test": ..., "y_test": ...}` | the same |
 
 An item is a sample, a pair (sample, label), or a map, a named tuple or a dataclass with the usual names of both.
+`data.label_column` names the key of the label instead; it is `column` below.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ import numpy as np
 import torch
 from PIL import Image
 
+from degan import user_code
 from degan.data.holdout import hold_out
 from degan.errors import DataError, UsageError
+from degan.settings.schema.data import NONE
 
 SAMPLES = ("image", "images", "img", "imgs", "picture", "pictures", "pixel_values", "pixels", "sample", "data", "x")
 LABELS = ("label", "labels", "target", "targets", "class", "category", "fine_label", "coarse_label", "y")
+LABEL = "label"
 TESTS = ("test", "validation", "valid", "val")
 WANTED = "a dataset with a length and numbered samples, (images, labels), or a pair of these, (train, test)"
 NAME_THE_PARTS = 'expected one, (train, test), or {"train": ..., "valid": ..., "test": ...}'
@@ -49,7 +53,7 @@ class Columns:
         return self.samples[number], self.labels[number]
 
 
-def datasets_of(given: Any) -> list[Any]:
+def datasets_of(given: Any, column: str | None = None) -> list[Any]:
     """One dataset; or two, for training and for testing.
 
     Raises:
@@ -58,19 +62,19 @@ def datasets_of(given: Any) -> list[Any]:
     given = by_parts(given) if isinstance(given, Mapping) else given
     if isinstance(given, Mapping) and "train" in given:
         tests = [given[name] for name in TESTS if given.get(name) is not None]
-        return [_dataset(part) for part in (given["train"], *tests[:1])]
+        return [_dataset(part, column) for part in (given["train"], *tests[:1])]
     # Two items are no dataset that could be trained on, so a list of two is a pair as well, as `random_split` gives it.
     if isinstance(given, tuple | list) and len(given) == 2 and _fields(given) is None:
         first, second = given
         if second is None:
-            return [_dataset(first)]
+            return [_dataset(first, column)]
         if not are_labels(first, second) and not (is_item(first) and is_item(second)):
-            return [_dataset(first), _dataset(second)]
+            return [_dataset(first, column), _dataset(second, column)]
     if isinstance(given, tuple | list) and given and _is_dataset(given[0]):
         if len(given) == 1:
             return [given[0]]
         raise UsageError(f"your data has {len(given)} datasets; {NAME_THE_PARTS}")
-    return [_dataset(given)]
+    return [_dataset(given, column)]
 
 
 def numbers_of_parts(
@@ -108,7 +112,7 @@ def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
     return {part: columns for part, columns in found.items() if columns} if found["train"] else given
 
 
-def _dataset(given: Any) -> Any:
+def _dataset(given: Any, column: str | None = None) -> Any:
     """One dataset. Raises UsageError."""
     if isinstance(given, str | Path):
         fix = "for a folder of images set data: {name: folder, root: ...}"
@@ -119,7 +123,7 @@ def _dataset(given: Any) -> Any:
         return given.to_numpy()
     columns = _fields(given)
     if columns is not None and 0 not in list(columns):  # h5py takes no number for a name
-        samples, labels = _named(columns, "your data")
+        samples, labels = _named(columns, "your data", column)
         if labels is None:
             return _dataset(samples)
         return Columns(_dataset(samples), _dataset(labels), columns)
@@ -130,7 +134,7 @@ def _dataset(given: Any) -> Any:
     return given
 
 
-def parted(item: Any) -> tuple[Any, Any]:
+def parted(item: Any, column: str | None = None) -> tuple[Any, Any]:
     """The sample and the label of an item; None where it has no label.
 
     Raises:
@@ -138,7 +142,7 @@ def parted(item: Any) -> tuple[Any, Any]:
     """
     fields = None if type(item) is tuple else _fields(item)
     if fields is not None:
-        return _named(fields, "it")
+        return _named(fields, "it", column)
     if isinstance(item, tuple | list) and item and not _is_number(item[0]):
         return item[0], item[1] if len(item) > 1 else None
     return item, None
@@ -153,13 +157,42 @@ def _fields(given: Any) -> Mapping[Any, Any] | None:
     return given._asdict() if set(getattr(given, "_fields", ())) & set(SAMPLES) else None
 
 
-def _named(fields: Mapping[Any, Any], whose: str) -> tuple[Any, Any]:
-    """The values under the usual names of a sample and of a label. Raises UsageError."""
+def _named(fields: Mapping[Any, Any], whose: str, column: str | None) -> tuple[Any, Any]:
+    """The values under the usual name of a sample, and under that of a label or `column`. Raises UsageError."""
     samples, labels = ([name for name in fields if str(name).casefold() in usual] for usual in (SAMPLES, LABELS))
+    if column is not None:
+        labels = [] if column == NONE else [named_key(fields, column)]
     if len(samples) != 1 or len(labels) > 1:
         names = ", ".join(map(str, fields)) or "nothing"
-        raise UsageError(f"{whose} has {names}; expected one image, and one label or none")
+        fix = f"; choose it with data.label_column: {labels[0]}" if labels[1:] else ""
+        raise UsageError(f"{whose} has {names}; expected one image, and one label or none{fix}")
+    if column is None and labels and set(fields) - {*samples, *labels, "classes"}:
+        warn_of_guess(labels[0])
     return fields[samples[0]], fields[labels[0]] if labels else None
+
+
+def named_key(fields: Mapping[Any, Any], column: str) -> Any:
+    """The key that `data.label_column` names. Raises DataError: there is none."""
+    for key in fields:
+        if str(key) == column:
+            return key
+    found = f"it has {', '.join(map(str, fields))}" if len(fields) else "its items have no keys; leave it out"
+    raise DataError(f"data.label_column: your dataset has no key {column!r}; {found}")
+
+
+def check_column(dataset: Any, column: str | None) -> None:
+    """Refuse a `data.label_column` that would be ignored, because the items have no keys. Raises UsageError."""
+    has_keys = isinstance(dataset, Columns) and dataset.fields is not None
+    if column is None or not len(dataset) or has_keys:
+        return
+    if _fields(user_code.call("dataset", dataset.__getitem__, 0)) is None:
+        named_key({}, column)
+
+
+def warn_of_guess(key: Any) -> None:
+    """Warn that a key was taken for the label because of its name; `label` is the documented one."""
+    if key != LABEL:
+        user_code.warn(f"the key {key} of your dataset is taken for its class label; write data.label_column: {key}")
 
 
 # --- one item, or many? -----------------------------------------------------------------------------

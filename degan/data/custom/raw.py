@@ -6,15 +6,18 @@
 | a tuple or a dict of arrays or tensors of one length | a dataset of their rows |
 | `(train, test)`, or `{"train": train, "test": test}`, each in one of these forms | two datasets |
 
-The items are read only when they are needed. Only a split by classes reads them all at the start, for their labels.
+The items of a small dataset are read once at the start, to find copies. Those of a large one are read only when they
+are needed, unless a split by classes or `data.classes` needs their labels. With `data.classes` the loss gets each label
+as the number of its declared class.
 """
 
 from __future__ import annotations
 
-import math
+import contextlib
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -22,20 +25,27 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 from degan import user_code
-from degan.data.base import Content, Indices, Source
-from degan.data.custom.classes import Label, agree, names_of
-from degan.data.custom.given import LABELS, NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts
+from degan.data import history
+from degan.data.base import Content, Indices, Source, sha256_of
+from degan.data.custom import division, raw_labels
+from degan.data.custom.classes import Label, agree, names_of, renumbering
+from degan.data.custom.given import NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts, warn_of_guess
 from degan.data.custom.patients import patients_of, shared
+from degan.data.custom.raw_contents import contents_of
 from degan.data.data_set import DataSet
-from degan.data.dataset_summary import UNLABELLED
+from degan.data.dataset_summary import UNLABELLED, LeftOut
+from degan.data.declared import class_map
+from degan.data.history import Entry, History
 from degan.errors import DataError, UsageError
-from degan.settings.schema.data import Data
+from degan.settings.schema.data import NONE, Data
 
-# A larger number is a quantity or a token, and no class.
-MOST_CLASSES = 100_000
 # The splits that do not look at labels.
 WITHOUT_LABELS = ("iid", "all", "sample", "own")
 OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
+UNCOMPARED = (
+    "degan cannot compare the items of your dataset, because of their size or type; if it has copies or several items "
+    "of a patient, set data.group_by, or return (train, test)"
+)
 # A part in the name of a column, as in `x_train` and `Xtest`; `strain` and `value` have none.
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
@@ -61,17 +71,28 @@ class Rows:
         return row if self._keys is None else dict(zip(self._keys, row, strict=True))
 
 
+class _Part(NamedTuple):
+    """The items of a dataset that have these numbers, and their labels for the split."""
+
+    dataset: Any
+    numbers: np.ndarray
+    labels: np.ndarray
+
+    def at(self, chosen: np.ndarray) -> _Part:
+        return _Part(self.dataset, self.numbers[chosen], self.labels[chosen])
+
+
 class RawSource(Source):
     """The items of a dataset that have these numbers. Its `sample_shape` is (), and `take` gives what was collated."""
 
-    def __init__(self, dataset: Any, numbers: np.ndarray, labels: np.ndarray, classes: Sequence[str]) -> None:
-        super().__init__(labels, classes, ())
-        self._dataset, self._numbers = dataset, numbers
+    def __init__(self, part: _Part, classes: Sequence[str], class_names: Sequence[str]) -> None:
+        super().__init__(part.labels, classes, ())
+        self._dataset, self._numbers, self._class_names = part.dataset, part.numbers, tuple(class_names)
         self._collate = user_code.optional("collate_fn")
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        return ()
+        return self._class_names
 
     def take(self, indices: Indices) -> Any:
         numbers = self._numbers[np.asarray(indices, np.int64)]
@@ -106,23 +127,32 @@ class RawSource(Source):
                 )
 
 
-def is_wanted(given: Sequence[Any]) -> bool:
+def is_wanted(given: Sequence[Any], column: str | None) -> bool:
     """Whether the data stays raw: for `model`, or for a classifier with a loss and `collate_fn` or other targets."""
     if user_code.optional("model") is not None:
         return True
     if None in (user_code.optional("classifier"), user_code.optional("loss")):
         return False
-    return user_code.optional("collate_fn") is not None or has_other_targets(given)
+    return user_code.optional("collate_fn") is not None or has_other_targets(given, column)
 
 
-def has_other_targets(given: Sequence[Any]) -> bool:
+def has_other_targets(given: Sequence[Any], column: str | None) -> bool:
     """Whether the first item has more than a sample, and no class label."""
     try:
-        first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
-        (item,) = user_code.call("dataset", _items, first, [0])
+        (item,) = first_items(given, 1)
+        key = None if column == NONE else raw_labels.key_of(item, column)
     except UsageError:
         return False
-    return isinstance(item, tuple | list | Mapping) and len(item) > 1 and _label(item) is None
+    if column is None and isinstance(item, Mapping):
+        # Beside an integer `label`, the loss may need a number under `y`.
+        key = next(iter(raw_labels.usual_keys(item)), None)
+    return isinstance(item, tuple | list | Mapping) and len(item) > 1 and raw_labels.label_at(item, key) is None
+
+
+def first_items(given: Sequence[Any], count: int) -> list[Any]:
+    """The first items of what the user's `dataset` has given; at least one. Raises UsageError."""
+    first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
+    return list(user_code.call("dataset", _items, first, list(range(max(min(count, len(first)), 1)))))
 
 
 def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
@@ -131,24 +161,68 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     Args:
         valid: the validation part; None without one.
     """
+    if not len(datasets[0]):
+        raise DataError("your dataset has no samples")
+    is_split = str(data.split.__struct_config__.tag) not in WITHOUT_LABELS and not data.is_external
+    needs_labels = is_split or bool(data.classes or data.label_map)
+    has_names = any(_names_of(one, data) for one in datasets)
+    if data.label_column == NONE or not (needs_labels or has_names or data.label_column):
+        return _with_labels_at(None, datasets, data, valid)
+
+    (item,) = user_code.call("dataset", _items, datasets[0], [0])
+    key = raw_labels.key_of(item, data.label_column)
+    found = _with_labels_at(key, datasets, data, valid)
+    if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
+        # Earlier releases took the first usual name, even before `label`.
+        stored, first = history.first_release(data), raw_labels.usual_keys(item)[0]
+        is_label = raw_labels.label_at(item, first) is not None
+        if stored is not None and is_label and stored[0] != found.record(data.name).digest:
+            key, found = first, _with_labels_at(first, datasets, data, valid)
+    if needs_labels and data.label_column is None and isinstance(item, Mapping):
+        warn_of_guess(key)
+    return found
+
+
+def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -> DataSet:
+    """As `of_datasets`, where the items have their class label under this key; None if they have none."""
     split = str(data.split.__struct_config__.tag)
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
-    parts = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
-    if not len(parts[0][1]):
+    given = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
+    parts = [_Part(dataset, numbers, np.zeros(len(numbers), np.int64)) for dataset, numbers in given]
+    if not len(parts[0].numbers):
         raise DataError("your dataset has no samples")
 
     classes: Sequence[str] = (UNLABELLED,)
-    labels = [np.zeros(len(numbers), np.int64) for _, numbers in parts]
-    if split not in WITHOUT_LABELS and not data.is_external:
-        # The labels only deal out the samples, so the validation part needs none.
-        found = [[_split_label(one, number, split) for number in numbers.tolist()] for one, numbers in parts[:2]]
-        classes, labels[:2] = agree(max(map(names_of, datasets), key=len), found)
+    left_out, warnings = LeftOut(), list[str]()
+    if data.classes or data.label_map:
+        parts, classes, warnings = _as_declared(parts, key, data, left_out)
+        names = classes
+    else:
+        names = max((_names_of(part.dataset, data) for part in parts), key=len)
+        for place, part in enumerate(parts if key is not None else ()):
+            if table := renumbering(_names_of(part.dataset, data), names):
+                parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
+        if split not in WITHOUT_LABELS and not data.is_external:
+            # The labels only deal out the samples, so the validation part needs none.
+            why = f"data.split.kind: {split} needs class labels"
+            classes, labels = agree(names, [_labels(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
+            parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]
 
-    sources = [RawSource(one, numbers, of_part, classes) for (one, numbers), of_part in zip(parts, labels, strict=True)]
+    content: list[Any] = [repr([len(part.numbers) for part in parts[:2]]).encode(), parts[0].labels, parts[1].labels]
+    before = [part.numbers for part in parts[:2]]
+    record = None
+    if not data.is_external:
+        of_items = patients[0] if patients is not None and len(datasets) == 1 else None
+        parts[:2], record, found = _divided(parts[:2], len(datasets) == 1, of_items, sha256_of(content), data)
+        warnings += found
+    if not all(map(np.array_equal, before, (part.numbers for part in parts))):
+        content.append(parts[1].numbers)
+
+    sources = [RawSource(part, classes, names) for part in parts]
     groups = []
     if patients is not None:
         of_parts = patients * 2 if len(datasets) == 1 else patients
-        groups = [of_part[numbers] for of_part, (_, numbers) in zip(of_parts, parts, strict=True)]
+        groups = [of_part[part.numbers] for of_part, part in zip(of_parts, parts, strict=True)]
         for source, of_source in zip(sources, groups, strict=True):
             source.groups = of_source
     train, test = sources[:2]
@@ -156,9 +230,103 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
         read=lambda part: train if part == "train" else test,
         parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
         values="as your dataset gives them",
-        warnings=shared(groups),
-        content=lambda: [repr([len(train), len(test)]).encode(), *labels[:2]],
+        left_out=left_out,
+        warnings=warnings + shared(groups),
+        content=lambda: content,
+        history=record,
         valid=None if valid is None else sources[2],
+    )
+
+
+def _names_of(dataset: Any, data: Data) -> tuple[str, ...]:
+    """The names of a dataset's classes; none where its `classes` has no order, because the loss need not read it."""
+    with contextlib.suppress(UsageError, TypeError):
+        return names_of(dataset, data.label_column)
+    return ()
+
+
+def _as_declared(
+    parts: list[_Part], key: Any, data: Data, left_out: LeftOut
+) -> tuple[list[_Part], tuple[str, ...], list[str]]:
+    """The parts with the labels of the declared classes, these classes, and warnings. Raises UsageError."""
+    found = [_labels(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
+    listed = [_names_of(part.dataset, data) for part in parts]
+    by_part = []
+    for own, labels in zip(listed, found, strict=True):
+        own_classes, (numbers,) = agree(own or max(listed, key=len), [labels])
+        by_part.append([own_classes[number] for number in numbers])
+
+    counts = Counter(name for names in by_part for name in names)
+    are_indices = not any(listed) and isinstance(found[0][0].value, int)
+    mapped = class_map(data, dict(sorted(counts.items())), are_indices)
+    declared = []
+    for part, labels, names in zip(parts, found, by_part, strict=True):
+        for number, name in zip(part.numbers.tolist(), names, strict=True):
+            if name in mapped.reasons:
+                left_out.add(mapped.reasons[name], f"sample {number}")
+        new = np.array([mapped.numbers.get(name, -1) for name in names], dtype=np.int64)
+        table = {label.value: number for label, number in zip(labels, new.tolist(), strict=True) if number >= 0}
+        declared.append(_Part(raw_labels.Relabelled(part.dataset, key, table), part.numbers, new).at(new >= 0))
+    if not len(declared[0].numbers):
+        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+    return declared, mapped.classes, mapped.warnings
+
+
+def _divided(
+    parts: list[_Part], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
+) -> tuple[list[_Part], History | None, list[str]]:
+    """The training and the test part as `degan.data.custom.division` has them, their record, and warnings.
+
+    Args:
+        digest: of the parts as they are given; a resumed run with the same one takes its recorded parts.
+    """
+    before = history.of_run(data)
+    if before is None and history.first_release(data) is not None:
+        return parts, None, []
+    numbers, labels = (np.concatenate([part[place] for part in parts]) for place in (1, 2))
+    given = [False] * len(parts[0].numbers) + [True] * len(parts[1].numbers)
+    names = [f"{'test ' * is_one}{number}" for number, is_one in zip(numbers.tolist(), given, strict=True)]
+
+    warnings: list[str] = []
+    if before is not None and before.digests == (digest,):
+        recorded = {entry.name: entry.is_test for entry in before.entries}
+        is_test, record = [recorded.get(name) for name in names], before
+    else:
+        items = (
+            user_code.call("dataset", _items, part.dataset, [one])[0] for part in parts for one in part.numbers.tolist()
+        )
+        if (contents := contents_of(items, len(numbers))) is None:
+            return parts, None, [UNCOMPARED] * (is_single and patients is None)
+        if not division.can_have_copies(contents):
+            return parts, None, []
+        groups = numbers if patients is None else patients[numbers]
+        is_test, rules, inherited, warnings = (
+            division.of_one_dataset(given, contents, labels.tolist(), groups.tolist(), data)
+            if is_single
+            else division.of_given_parts(given, contents, data)
+        )
+        entries = [
+            Entry(names[place], contents[place], 0, part)
+            for part in (False, True)
+            for place in np.argsort(numbers, kind="stable").tolist()
+            if is_test[place] is part
+        ]
+        record = History(
+            digests=(digest,),
+            classes=(UNLABELLED,),
+            channels=0,
+            scales={},
+            entries=entries,
+            version=rules,
+            inherited=inherited,
+        )
+
+    order = np.argsort(numbers, kind="stable")
+    chosen = (order[[is_test[place] is part for place in order.tolist()]] for part in (False, True))
+    return (
+        [_Part(part.dataset, numbers, labels).at(one) for part, one in zip(parts, chosen, strict=True)],
+        record,
+        warnings,
     )
 
 
@@ -216,24 +384,15 @@ def _is_array(given: Any) -> bool:
     return hasattr(given, "__array__") and bool(getattr(given, "shape", ()))
 
 
-def _label(item: Any) -> int | str | None:
-    """The class of an item: its second value, or the one under a usual name, if that is an integer or a text."""
-    value = None
-    if isinstance(item, Mapping):
-        value = next((item[key] for key in item if str(key).casefold() in LABELS), None)
-    elif isinstance(item, tuple | list) and len(item) > 1:
-        value = item[1]
-    if isinstance(value, torch.Tensor | np.ndarray | np.generic) and math.prod(value.shape) == 1:
-        value = value.item()
-    return value if isinstance(value, str) or isinstance(value, int) and 0 <= value < MOST_CLASSES else None
-
-
-def _split_label(dataset: Any, number: int, split: str) -> Label:
-    label = _label(user_code.call("dataset", _items, dataset, [number])[0])
-    if label is None:
-        raise DataError(
-            f"data.split.kind: {split} needs class labels, and sample {number} of your "
-            "dataset has none (an integer as its second value, or under the key label); add them, or set "
-            "data.split.kind=iid"
-        )
-    return Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1)
+def _labels(part: _Part, key: Any, why: str, instead: str) -> list[Label]:
+    """The class labels of a part's items. Raises UsageError: one has none, which `why` and `instead` explain."""
+    labels = []
+    for number in part.numbers.tolist():
+        label = raw_labels.label_at(user_code.call("dataset", _items, part.dataset, [number])[0], key)
+        if label is None:
+            raise DataError(
+                f"{why}, and sample {number} of your dataset has none (an integer as its second value, or under the "
+                f"key label or that of data.label_column); add them, or {instead}"
+            )
+        labels.append(Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1))
+    return labels

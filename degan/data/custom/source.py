@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import re
 import weakref
@@ -13,21 +14,20 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import ConcatDataset
+from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
 from degan.data import history
 from degan.data.base import Content, Indices, Source, sha256_of
-from degan.data.custom import raw, valid_part
-from degan.data.custom.classes import Label, agree, label_of, names_of
-from degan.data.custom.given import TESTS, datasets_of, numbers_of_parts, parted
+from degan.data.custom import division, float_labels, raw, valid_part
+from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
+from degan.data.custom.given import TESTS, check_column, datasets_of, numbers_of_parts, parted
 from degan.data.custom.patients import patients_of, shared
 from degan.data.custom.sample import EIGHT_BITS, FREE, Sample, common, in_words, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.history import Entry, History
-from degan.data.holdout import hold_out
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE, Ranges, Scale
 from degan.errors import DataError, UsageError
@@ -47,8 +47,9 @@ def own_data(data: Data) -> DataSet:
     """The dataset of `--code` or of `degan.train`. Raises UsageError: there is none, or it cannot be used."""
     # The workers of a run that are threads of one process share one reading.
     run = re.sub(r"/w[0-9]+$", "", data.history) if isinstance(data, RunData) else ""
+    ancestor = data.ancestor if isinstance(data, RunData) else ""
     declared = data.classes, data.channels, data.size, data.window, data.label_map
-    key = repr((run, data.folder, data.split, declared, data.group_by, data.is_external))
+    key = repr((run, data.folder, data.split, declared, data.group_by, data.label_column, data.is_external, ancestor))
     make = user_code.part("dataset", "data.name")
     readings = _READINGS.setdefault(make, {})
     if key not in readings:
@@ -96,35 +97,47 @@ class _Joined(ConcatDataset[Any]):
 
 
 def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
-    if raw.is_wanted(parts):
-        if (stored := _as_stored(parts, data)) is not None:
-            return stored
-        if data.is_declared or data.size or data.label_map:
+    unpack = functools.partial(datasets_of, column=data.label_column)
+    if raw.is_wanted(parts, data.label_column):
+        if (found := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
+            return found
+        if data.channels or data.size or data.window:
             raise DataError(
-                "data.classes, channels, size, window and label_map change images and labels, but your loss gets the "
-                "items as they are; leave them out, and convert the items in your dataset"
+                "data.channels, size and window change images, but your loss gets the items as they are; leave them "
+                "out, and convert the items in your dataset"
             )
         datasets, valid = _parts(parts, data, ask, raw.datasets_of)
         return raw.of_datasets(datasets, data, valid)
     if user_code.optional("collate_fn") is not None and user_code.optional("generator") is None:
         user_code.warn("your collate_fn is not used for a classifier's samples; call the network model, and add a loss")
     try:
-        datasets, valid = _parts(parts, data, ask, datasets_of)
+        datasets, valid = _parts(parts, data, ask, unpack)
         return of_datasets(datasets, data, valid)
     except UsageError as error:
-        if user_code.optional("classifier") is None or not raw.has_other_targets(parts):
+        if user_code.optional("classifier") is None or not raw.has_other_targets(parts, data.label_column):
             raise
         raise DataError(f"{error}. {raw.OTHER_TARGETS}") from None
 
 
-def _as_stored(parts: list[Any], data: Data) -> DataSet | None:
-    """The data as samples and classes, if a run that passed over the loss has read its one-hot or float labels so."""
-    stored = history.first_release(data)
-    if stored is None or user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
+def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
+    """The data as samples and classes, if its one-hot or float labels are meant so; else None.
+
+    They are for a run that has read them so, and where the classifier's loss can use them in no other way.
+    """
+    if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
         return None
-    with contextlib.suppress(UsageError):
-        found = of_datasets([dataset for given in parts for dataset in datasets_of(given)], data)
-        return found if found.record(data.name).digest == stored[0] else None
+    stored = history.first_release(data)
+    with contextlib.suppress(UsageError, ValueError):
+        items = raw.first_items(parts, 2)
+        label_of(parted(items[0], data.label_column)[1])
+        is_raw = float_labels.is_usable(lambda: user_code.call("dataset", default_collate, items))
+        if is_raw and stored is None:
+            return None
+        datasets, valid = unpacked()
+        found = of_datasets(datasets, data, valid)
+        if stored is not None and found.record(data.name).digest == stored[0]:
+            return found
+        return found if not is_raw and float_labels.is_usable(lambda: found.read("train").batch([0, 0])) else None
     return None
 
 
@@ -139,9 +152,13 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     """
     ranges = Ranges()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
-    of_train, of_test = (_Items(*part, data.size, data.channels) for part in numbers_of_parts(datasets, patients))
-    train = _look(of_train, ranges)
-    test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
+    form = data.size, data.channels, data.label_column
+    of_train, of_test = (_Items(*part, *form) for part in numbers_of_parts(datasets, patients))
+    check_column(datasets[0], data.label_column)
+    # Random augmentation is then the same at every worker, and so are the copies.
+    with user_code.same_numbers():
+        train = _look(of_train, ranges)
+        test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
@@ -151,8 +168,11 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
     shape = (data.channels, *shape[1:]) if data.channels else shape
 
-    names = max(map(names_of, datasets), key=len)
-    classes, labels = agree(names, [train.labels, test.labels])
+    names = max((names_of(one, data.label_column) for one in datasets), key=len)
+    before = history.of_run(data)
+    # A run without a history cannot resume with other labels.
+    is_unrecorded = before is None and history.first_release(data) is not None
+    classes, labels = agree(names, [part.labels if is_unrecorded else _by(names, part) for part in (train, test)])
     own_classes, mapped = classes, None
     left_out, warnings = LeftOut(), list(_doubts_of_values(ranges, shape, data))
     if data.classes or data.label_map:
@@ -164,11 +184,8 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         )
         classes, warnings = mapped.classes, warnings + mapped.warnings
 
-    before = history.of_run(data)
-    if len(datasets) == 1:
-        (train, labels[0]), (test, labels[1]) = _divided_as(
-            before or history.of_ancestor(data), train, test, labels, None if patients is None else patients[0]
-        )
+    of_items = None if patients is None else patients[0]
+    (train, labels[0]), (test, labels[1]), divided = _divided(train, test, labels, len(datasets) == 1, of_items, data)
     if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
         raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
 
@@ -181,9 +198,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     }
     if valid is not None:
         try:
-            looked, of_valid = _look_at_valid(
-                _Items(valid, np.arange(len(valid)), data.size, data.channels), own_classes
-            )
+            looked, of_valid = _look_at_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
             if mapped is not None:
                 looked, of_valid = _mapped(looked, [own_classes[label] for label in of_valid], mapped, left_out)
             sources["valid"] = OwnSource(looked, of_valid, classes, shape, scales)
@@ -202,7 +217,15 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     is_test = [False] * len(train.contents) + [True] * len(test.contents)
     entries = list(map(Entry, contents, contents, np.concatenate(labels).tolist(), is_test))
     digest = sha256_of(labels)[:DIGEST_DIGITS]
-    now = History(digests=(digest,), classes=classes, channels=shape[0], scales=scales, entries=entries)
+    now = History(
+        digests=(digest,),
+        classes=classes,
+        channels=shape[0],
+        scales=scales,
+        entries=entries,
+        version=divided.rules,
+        inherited=divided.inherited,
+    )
     now, changes = history.continued(before, now, history.match(before, contents, contents))
     return DataSet(
         read=lambda part: sources[part],
@@ -212,6 +235,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         left_out=left_out,
         warnings=[
             *warnings,
+            *(divided.warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
             *_doubts_of_parts(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
@@ -226,9 +250,10 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.ndarray]:
     """A validation part and its labels among the classes of the other parts. Raises UsageError: it does not fit."""
     looked = _look(items, Ranges())
-    if names_of(items.dataset) not in ((), tuple(classes)):
-        raise DataError(f"its classes are {', '.join(names_of(items.dataset))}; give all parts the same ones")
-    return looked, agree(classes, [looked.labels])[1][0]
+    own = names_of(items.dataset, items.label_column)
+    if not set(own) <= set(classes):
+        raise DataError(f"its classes are {', '.join(own)}; give all parts the same ones")
+    return looked, agree(classes, [_by(classes, looked)])[1][0]
 
 
 def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut) -> tuple[_Looked, np.ndarray]:
@@ -240,24 +265,34 @@ def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut
     return part.at(kept), np.array([mapped.numbers[names[place]] for place in kept], dtype=np.int64)
 
 
-def _divided_as(
-    earlier: History | None, train: _Looked, test: _Looked, labels: list[np.ndarray], patients: np.ndarray | None
-) -> list[tuple[_Looked, np.ndarray]]:
-    """The two parts of one dataset with their labels, in which the samples of an earlier reading have their part."""
-    contents = [*train.contents, *test.contents]
-    entries = history.match(earlier, contents, contents).entries
-    fixed = [None if entry is None else entry.is_test for entry in entries]
-    # Samples that are changed at random are not found again.
-    if earlier is None or 2 * (len(fixed) - fixed.count(None)) < len(earlier.entries):
-        return [(train, labels[0]), (test, labels[1])]
+def _by(names: Sequence[str], part: _Looked) -> list[Label]:
+    """The labels of a part among the classes of all parts; its dataset may list fewer. Raises DataError."""
+    moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
+    return [
+        Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
+    ]
+
+
+def _divided(
+    train: _Looked, test: _Looked, labels: list[np.ndarray], is_single: bool, patients: np.ndarray | None, data: Data
+) -> tuple[tuple[_Looked, np.ndarray], tuple[_Looked, np.ndarray], division.Division]:
+    """The two parts with their labels, as `degan.data.custom.division` has them."""
+    contents, given = [*train.contents, *test.contents], [False] * len(train.contents) + [True] * len(test.contents)
+    if not is_single:
+        divided = division.of_given_parts(given, contents, data)
+        kept = [place for place, part in enumerate(divided.is_test[len(train.contents) :]) if part]
+        return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
 
     numbers, of_all = np.concatenate([train.items.numbers, test.items.numbers]), np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
-    is_test = np.array(hold_out(of_all.tolist(), [b"%d" % group for group in groups], fixed))
+    divided = division.of_one_dataset(given, contents, of_all.tolist(), groups.tolist(), data)
+    if divided.is_test == given:
+        return (train, labels[0]), (test, labels[1]), divided
     items = dataclasses.replace(train.items, numbers=numbers)
     both = _Looked(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
-    order = np.argsort(numbers)
-    return [(both.at(chosen.tolist()), of_all[chosen]) for chosen in (order[~is_test[order]], order[is_test[order]])]
+    order, is_test = np.argsort(numbers), np.array(divided.is_test)
+    trained, tested = order[~is_test[order]], order[is_test[order]]
+    return (both.at(trained.tolist()), of_all[trained]), (both.at(tested.tolist()), of_all[tested]), divided
 
 
 @dataclass(frozen=True)
@@ -268,12 +303,13 @@ class _Items:
     numbers: np.ndarray
     size: int | None = None
     channels: int | None = None
+    label_column: str | None = None
 
     def read(self, number: int) -> tuple[Sample, Any]:
         """A sample, and its label as it was given. Raises UsageError: the sample cannot be used."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
-            given, label = parted(item)
+            given, label = parted(item, self.label_column)
             sample = read(given).fitted(self.size, self.channels)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
             raise _refusal(number, f"cannot be used: {' '.join(str(error).split())}") from None

@@ -1,0 +1,110 @@
+"""The training and the test part of a custom dataset, such that no test sample has been trained on.
+
+Where degan holds out the test part, copies of a sample stay together, and what an earlier reading or the run of
+`init_from` has trained on stays in training. Where the user gives the parts, test samples that the run of `init_from`
+has trained on are left out. A stored run keeps its parts.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from degan.data import history, overlap
+from degan.data.history import History, Rules
+from degan.data.holdout import hold_out
+from degan.settings.schema.data import Data
+
+# With more samples for each distinct one, as in a table of a few categories, equal samples are no copies.
+MOST_COPIES = 10
+
+
+class Division(NamedTuple):
+    """The parts.
+
+    Attributes:
+        is_test: of each sample; None for one that is left out.
+        rules, inherited: for the run's `History`.
+    """
+
+    is_test: list[bool | None]
+    rules: Rules
+    inherited: list[str]
+    warnings: list[str]
+
+
+def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> Division:
+    """The division of samples whose parts the user gives. Raises DataError: a history is damaged."""
+    before = history.of_run(data)
+    rules, inherited = _rules(data, before)
+    are_known = overlap.copies(contents, is_test, set(inherited))
+    left_out = [
+        f"init_from: {sum(are_known):,} of the {sum(is_test):,} test samples were trained on in the earlier run, and "
+        "are left out; to test on them, start without init_from"
+    ]
+    parts = [None if is_known else is_one for is_one, is_known in zip(is_test, are_known, strict=True)]
+    return Division(parts, rules, inherited, left_out * any(are_known) + _warnings(parts, contents, inherited))
+
+
+def of_one_dataset(
+    tenth: Sequence[bool],
+    contents: Sequence[str],
+    labels: Sequence[int],
+    groups: Sequence[int],
+    data: Data,
+) -> Division:
+    """The division of a single dataset. Raises DataError: a history is damaged.
+
+    Args:
+        tenth: whether each sample is in the seeded tenth; these come last.
+        groups: of each sample its patient, or its number.
+    """
+    before = history.of_run(data)
+    rules, inherited = _rules(data, before)
+    names = [b"%d" % group for group in groups]
+    if rules == Rules.CURRENT and can_have_copies(contents):
+        names = overlap.joined(names, contents, set(names) if len(set(names)) < len(names) else ())
+
+    is_stored = before is None and rules != Rules.CURRENT
+    fixed = _earlier_parts(None if is_stored else before or history.of_ancestor(data), contents, before is not None)
+    if before is None:
+        known = set(inherited)
+        fixed = [False if content in known else part for part, content in zip(fixed, contents, strict=True)]
+
+    tested = {name for name, is_one in zip(names, tenth, strict=True) if is_one}
+    is_torn = any(name in tested for name, is_one in zip(names, tenth, strict=True) if not is_one)
+    is_test = hold_out(labels, names, fixed) if is_torn or set(fixed) != {None} else list(tenth)
+    parts: list[bool | None] = [*(is_test if any(is_test) and not all(is_test) else tenth)]
+    return Division(parts, rules, inherited, _warnings(parts, contents, inherited))
+
+
+def can_have_copies(contents: Sequence[str]) -> bool:
+    """Whether equal samples are rare enough to be copies."""
+    return len(contents) <= MOST_COPIES * len(set(contents))
+
+
+def _rules(data: Data, before: History | None) -> tuple[Rules, list[str]]:
+    """The rules of the run, and the contents on which its initial weights have trained."""
+    if before is None and history.first_release(data) is not None:
+        return Rules.GUESSED, []
+    return Rules.CURRENT if before is None else before.version, history.inherited(data, before)
+
+
+def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed: bool) -> list[bool | None]:
+    """Whether each sample was a test sample; None for a new one. Copies take the earlier parts in their order."""
+    if earlier is None:
+        return [None] * len(contents)
+    parts: dict[str, list[bool]] = defaultdict(list)
+    for entry in reversed((*earlier.entries, *earlier.removed)):
+        parts[entry.content].append(entry.is_test)
+    found = [parts[content].pop() if parts.get(content) else None for content in contents]
+    # Samples that are changed at random are not found again, and a resumed run has had the seeded tenth of them.
+    is_lost = is_resumed and 2 * (len(found) - found.count(None)) < len(earlier.entries)
+    return [None] * len(contents) if is_lost else found
+
+
+def _warnings(parts: Sequence[bool | None], contents: Sequence[str], inherited: Sequence[str]) -> list[str]:
+    tested = [content for content, part in zip(contents, parts, strict=True) if part]
+    trained = {content for content, part in zip(contents, parts, strict=True) if part is False}
+    return overlap.warnings(tested, trained if can_have_copies(contents) else (), set(inherited), "test")

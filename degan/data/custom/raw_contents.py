@@ -1,0 +1,49 @@
+"""Digests of the items of a raw dataset, by which copies are found. It takes one pass, so only a small one has them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from PIL import Image
+
+from degan import user_code
+from degan.data import history
+
+# The other workers wait for the pass.
+MOST_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
+
+
+def contents_of(items: Iterable[Any], count: int) -> list[str] | None:
+    """A digest of each item; None if they are too many or too large, or hold objects whose values are unknown."""
+    if count > MOST_ITEMS:
+        return None
+    contents: list[str] = []
+    # Random augmentation is then the same at every worker.
+    with user_code.same_numbers():
+        for item in items:
+            try:
+                values = b"|".join(_values(item))
+            except (TypeError, RuntimeError):
+                return None
+            if not contents and count * len(values) > MOST_BYTES:
+                return None
+            contents.append(history.hashed(values))
+    return contents
+
+
+def _values(value: Any) -> Iterator[bytes]:
+    """Raises TypeError, RuntimeError: they cannot be read."""
+    if isinstance(value, torch.Tensor):
+        yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+    elif isinstance(value, Image.Image) or isinstance(value, np.ndarray | np.generic) and value.dtype != object:
+        yield value.tobytes()
+    elif isinstance(value, Mapping | tuple | list):
+        for one in value.values() if isinstance(value, Mapping) else value:
+            yield from _values(one)
+    elif value is None or isinstance(value, int | float | str | bytes):
+        yield repr(value).encode()
+    else:
+        raise TypeError(type(value).__name__)

@@ -1,0 +1,80 @@
+"""The class labels in the items of a raw dataset: where they are, and items with other ones.
+
+A label is the second value of a tuple, or the value under the key that `data.label_column` names. Without that setting
+it is under `label`; or else under the first usual name, which is a guess.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from degan.data.custom.given import LABEL, LABELS, named_key
+
+# A larger number is a quantity or a token, and no class.
+MOST_CLASSES = 100_000
+
+
+def usual_keys(item: Any) -> list[Any]:
+    """The keys of an item that have a usual name of a label, in its order."""
+    return [key for key in item if str(key).casefold() in LABELS] if isinstance(item, Mapping) else []
+
+
+def key_of(item: Any, column: str | None) -> Any:
+    """The key or the index of an item's class label; None where it has none.
+
+    Raises:
+        UsageError: the item has no key `column`.
+    """
+    if column is not None:
+        fields = item if isinstance(item, Mapping) else dict.fromkeys(getattr(item, "_fields", ()))
+        key = named_key(fields, column)
+        return key if isinstance(item, Mapping) else list(fields).index(key)
+    keys = sorted(usual_keys(item), key=lambda key: key != LABEL) if isinstance(item, Mapping) else [1]
+    return next((key for key in keys if label_at(item, key) is not None), None)
+
+
+def label_at(item: Any, key: Any) -> int | str | None:
+    """The value under a key, if that is an integer or a text."""
+    value = None
+    if isinstance(item, Mapping):
+        value = item.get(key)
+    elif isinstance(item, tuple | list) and isinstance(key, int) and len(item) > key:
+        value = item[key]
+    if isinstance(value, torch.Tensor | np.ndarray | np.generic) and math.prod(value.shape) == 1:
+        value = value.item()
+    return value if isinstance(value, str) or isinstance(value, int) and 0 <= value < MOST_CLASSES else None
+
+
+def with_label(item: Any, key: Any, label: int) -> Any:
+    """A copy of an item with another label, in the type and shape of its own if that is a number."""
+    value: Any = label
+    if isinstance(item[key], torch.Tensor):
+        value = torch.full_like(item[key], label)
+    elif isinstance(item[key], np.ndarray | np.generic) and item[key].dtype.kind in "iu":
+        value = np.full_like(item[key], label)[()]
+    if isinstance(item, tuple):
+        return getattr(item, "_make", tuple)([*item[:key], value, *item[key + 1 :]])
+    changed = copy.copy(item)
+    changed[key] = value
+    return changed
+
+
+class Relabelled:
+    """A dataset whose labels are replaced by a table; one that the table lacks stays."""
+
+    def __init__(self, dataset: Any, key: Any, table: Mapping[Any, int]) -> None:
+        self._dataset, self._key, self._table = dataset, key, table
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, number: int) -> Any:
+        item = self._dataset[number]
+        label = self._table.get(label_at(item, self._key))
+        return item if label is None else with_label(item, self._key, label)
