@@ -48,7 +48,7 @@ from typing import Any, NamedTuple
 
 from degan import HOME
 from degan.errors import UsageError
-from degan.settings import unused_names
+from degan.settings import helper_names, unused_names
 from degan.settings.algorithms import plain
 from degan.settings.code_option import (
     ALGORITHM,
@@ -184,6 +184,12 @@ def use(given: str | None) -> None:
     _Process.code = _Process.code._replace(is_listed=given != file)
     for line in unused_names.warnings(given, parts.keys(), left_out):
         warn(line)
+    if given == file and not is_task(parts):
+        for name in helper_names.also_used(file, [name for name in TASK if name in parts]):
+            warn(
+                f"{path.name}: {name} trains or measures your classifier, although other code uses it too; to confirm "
+                f"that, pass {_listing(file, parts.keys())}, and leave out {name}={name} if it is a helper"
+            )
 
 
 def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:

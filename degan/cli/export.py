@@ -59,6 +59,7 @@ def _export(words: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped ending is reported before that.
     import torch
 
+    from degan.models.custom import trial_samples
     from degan.models.endings import remove_corrections
     from degan.storage.artifacts import formats
     from degan.storage.artifacts.as_called import as_called
@@ -80,7 +81,7 @@ def _export(words: argparse.Namespace) -> int:
     random = torch.Generator().manual_seed(SEED)
     inputs: dict[str, torch.Tensor] = {}
     if saved.settings.model is None:
-        inputs["samples"] = torch.randn(TRIED, *saved.sample_shape, generator=random)
+        inputs["samples"] = trial_samples(saved.network, TRIED, saved.sample_shape, random)
     else:
         inputs["latents"] = torch.randn(TRIED, saved.latent, generator=random)
     if saved.settings.conditional:

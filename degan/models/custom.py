@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping
 
@@ -125,8 +126,42 @@ def build_classifier(sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     hint = "one logit a class" + (
         "; for other outputs, call it model" if user_code.optional("loss") is not None else ""
     )
-    _try("classifier", network, torch.zeros(TRIED, *sample_shape), (TRIED, classes), hint)
+    samples = torch.zeros(TRIED, *sample_shape)
+    if _takes_only_integers(network, samples):
+        network.register_forward_pre_hook(_as_integers)
+    _try("classifier", network, samples, (TRIED, classes), hint)
     return network
+
+
+def _takes_only_integers(network: nn.Module, samples: torch.Tensor) -> bool:
+    """Whether a network with an embedding fails on these samples, and runs on them as integers."""
+
+    def runs(inputs: torch.Tensor) -> bool:
+        with contextlib.suppress(UsageError):
+            user_code.call("classifier", network, inputs)
+            return True
+        return False
+
+    if not any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in network.modules()):
+        return False
+    with torch.random.fork_rng(devices=[]), evaluating(network), torch.no_grad():
+        return not runs(samples) and runs(samples.long())
+
+
+def _as_integers(network: nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+    """Every sample of a classifier is float32, which holds the number of a token exactly. Raises UsageError."""
+    samples, *others = inputs
+    if samples.is_floating_point() and (samples != samples.round()).any():
+        raise UsageError("your classifier takes integers, and the samples have fractions; give them as int64")
+    return (samples.long(), *others)
+
+
+def trial_samples(
+    network: nn.Module, count: int, sample_shape: tuple[int, ...], random: torch.Generator | None = None
+) -> torch.Tensor:
+    """Random samples for any classifier; the tokens 0 and 1 for one that takes integers."""
+    samples = torch.randn(count, *sample_shape, generator=random)
+    return (samples > 0).long() if _as_integers in network._forward_pre_hooks.values() else samples
 
 
 def build_model(name: str) -> nn.Module:

@@ -47,6 +47,13 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
     return {name for name in TASK if name in bound and (name == "model" or name in used)}
 
 
+def also_used(file: str, names: Collection[str]) -> list[str]:
+    """Those of these parts that other code of the file uses as well, such as its own training loop."""
+    others = [node for node in syntax_trees.parsed(file).body if set(_defined_by(node)).isdisjoint(names)]
+    used = {name for node in others for name in _globals_in(node)}
+    return [name for name in names if name in used]
+
+
 def _reached(statements: list[ast.stmt], roots: list[str]) -> set[str]:
     """The roots, the top-level names that their definitions use, and so on."""
     reached, waiting = set(roots), list(roots)

@@ -13,10 +13,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from degan import models
+from degan import models, user_code
 from degan.data.base import Batch, Source
 from degan.data.custom import raw_labels
+from degan.data.names import few
 from degan.errors import UsageError
+from degan.models.custom import trial_samples
 from degan.models.evaluating import evaluating
 from degan.settings.schema.data import NONE, Own
 from degan.settings.schema.experiment import Experiment
@@ -51,10 +53,16 @@ def shared_classes(learner: Learner, settings: Experiment, source: Source) -> tu
     gradient, as for an autoencoder.
     """
     names, networks = source.class_names, learner.trained_modules
-    if not isinstance(settings.data.split, Own) or not names or names == source.classes:
+    if not isinstance(settings.data.split, Own) or settings.workers == 1 or not names or names == source.classes:
         return source.classes
     local, last = (local_tensors(patterns, networks)[CLASSIFIER] for patterns in (settings.keep_local, [LAST_LAYER]))
-    return source.classes if last <= local or _ignores_labels(learner, settings, source) else names
+    if last <= local or _ignores_labels(learner, settings, source):
+        return source.classes
+    user_code.warn(
+        f"your dataset numbers the classes {few(names)} in this order, and a site whose classes differ is refused; to "
+        f"match them by name, list those of all sites in the experiment: data.classes: [{few(names)}]"
+    )
+    return names
 
 
 def _ignores_labels(learner: Learner, settings: Experiment, source: Source) -> bool:
@@ -94,7 +102,7 @@ def class_axes(learner: Learner, settings: Experiment) -> Axes | None:
             return _of_pair(settings, networks, learner.sample_shape, learner.classes)
         if not has_classes(settings, learner.sample_shape):
             return None
-        samples = torch.randn(2, *learner.sample_shape, device=learner.device)
+        samples = trial_samples(networks[CLASSIFIER], 2, learner.sample_shape).to(learner.device)
         return _of_head(networks[CLASSIFIER], samples, learner.classes)
 
 

@@ -11,6 +11,7 @@ from torch.utils.data import Subset, TensorDataset
 
 import degan
 from degan import user_code
+from degan.cli import export
 from degan.data.custom import division
 from degan.data.history import Rules
 from degan.data.sources import dataset
@@ -49,16 +50,17 @@ def cross_entropy(model, batch):
 
 
 def site(data, settings=None, loss=cross_entropy):
-    return tasks.set_up({"data": OWN} | (settings or {}), model=head, loss=loss, dataset=data)
+    return tasks.set_up({"peers": 2, "data": OWN} | (settings or {}), model=head, loss=loss, dataset=data)
 
 
 def everything(source):
     return source.take(range(len(source)))
 
 
-def test_sites_that_list_other_classes_do_not_agree():
+def test_sites_that_list_other_classes_do_not_agree(caplog):
     first, second, third = (site(listing(*names)).facts for names in (("a", "bb"), ("bb", "ccc"), ("a", "bb")))
     assert first == third and first["data (classes)"] != second["data (classes)"]
+    assert "data.classes: [bb, ccc]" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -141,6 +143,20 @@ def test_a_dataset_without_a_root_gets_the_part_as_it_did(tmp_path, monkeypatch,
     parts = {"train": (INPUTS[:70], LABELS[:70]), "test": (INPUTS[70:], LABELS[70:])}
     user_code.give({"dataset": lambda root, scale=1: parts[root]})
     assert len(dataset(Data(name="own")).read("test")) == 30 and "data.root" in caplog.text
+
+
+def test_tokens_reach_an_embedding_as_integers(tmp_path):
+    def classifier():
+        return nn.Sequential(nn.Embedding(5, 4), nn.Flatten(), nn.Linear(12, 5))
+
+    tokens = torch.randint(0, 5, (200, 3), generator=torch.Generator().manual_seed(0))
+    settings = {"peers": 1, "mode": {"name": "local"}, "optimiser": {"lr": 0.1}, "run": {"steps": 40}}
+    run = degan.train(settings, classifier=classifier, data=(tokens, tokens[:, -1]), out=tmp_path, processes=False)
+    assert torch.equal(run.network()(tokens).argmax(dim=1), tokens[:, -1])
+    assert [line["value"] for line in run.metrics() if line["metric"] == "accuracy"][-1] == 1
+    assert export.main([str(tmp_path), "--out", str(tmp_path / "model.pt")]) == 0
+    with pytest.raises(UsageError, match="int64"):
+        run.network()(tokens / 2)
 
 
 # --- the parts ------------------------------------------------------------------------------------

@@ -110,6 +110,19 @@ def test_the_list_in_the_warning_makes_the_helper_count(text, use, caplog):
     assert Setup.build(settings, 0).learner.losses == ("train_loss",)
 
 
+def test_a_part_that_other_code_uses_too_is_named_with_the_list_that_decides(use, caplog):
+    use(CLASSIFIER + LOSS)
+    assert not caplog.text
+    text = CLASSIFIER + LOSS + "if __name__ == '__main__':\n    loss(classifier()(X), 0)"
+    use(text)
+    (line,) = caplog.messages
+    listed = line.partition("--code my.py")[2].partition(", ")[0]
+    use(text, listed)
+    assert user_code.optional("loss") is not None and len(caplog.messages) == 1
+    use(text, listed.replace("loss=loss,", ""))
+    assert user_code.optional("loss") is None
+
+
 def test_variables_stay_variables_for_the_workers_of_another_mode(use):
     text = CLASSIFIER + ALGORITHM + "from torch import nn as metrics\nloss = float(1)"
     use(text)
