@@ -111,7 +111,7 @@ class Writes:
 
     def unwatched(self, vectors: Result) -> Result:
         """The result of a method, with each copy as the array that owns its memory; a pool takes no other back."""
-        if not self._copies or type(vectors) is not dict:
+        if not self._copies or not isinstance(vectors, dict):
             return vectors
         owners = {id(copy.given()): copy.values for copy in list(self._copies.values())}
         return cast(Result, {name: owners.get(id(one), one) for name, one in vectors.items()})

@@ -73,6 +73,7 @@ class CustomOptimiser(Descent):
         UsageError: the function fails, or gives something else than an optimiser of this network.
     """
 
+    needs_backward: bool
     taken: int
     epoch_steps: int
     _schedule: CustomSchedule | None

@@ -13,11 +13,9 @@ as the number of its declared class.
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,25 +25,19 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 from degan import user_code
 from degan.data import history
 from degan.data.base import Content, Indices, Source, sha256_of
-from degan.data.custom import division, raw_labels
-from degan.data.custom.classes import Label, agree, names_of, renumbering
+from degan.data.custom import raw_labels
+from degan.data.custom.classes import agree, renumbering
 from degan.data.custom.given import NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts, warn_of_guess
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.raw_contents import contents_of
+from degan.data.custom.raw_parts import RawPart, as_declared, divided, items_of, labels_of, listed_classes
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import UNLABELLED, LeftOut
-from degan.data.declared import class_map
-from degan.data.history import Entry, History
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE, Data
 
 # The splits that do not look at labels.
 WITHOUT_LABELS = ("iid", "all", "sample", "own")
 OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
-UNCOMPARED = (
-    "degan cannot compare the items of your dataset, because of their size or type; if it has copies or several items "
-    "of a patient, set data.group_by, or return (train, test)"
-)
 # A part in the name of a column, as in `x_train` and `Xtest`; `strain` and `value` have none.
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
@@ -71,21 +63,10 @@ class Rows:
         return row if self._keys is None else dict(zip(self._keys, row, strict=True))
 
 
-class _Part(NamedTuple):
-    """The items of a dataset that have these numbers, and their labels for the split."""
-
-    dataset: Any
-    numbers: np.ndarray
-    labels: np.ndarray
-
-    def at(self, chosen: np.ndarray) -> _Part:
-        return _Part(self.dataset, self.numbers[chosen], self.labels[chosen])
-
-
 class RawSource(Source):
     """The items of a dataset that have these numbers. Its `sample_shape` is (), and `take` gives what was collated."""
 
-    def __init__(self, part: _Part, classes: Sequence[str], class_names: Sequence[str]) -> None:
+    def __init__(self, part: RawPart, classes: Sequence[str], class_names: Sequence[str]) -> None:
         super().__init__(part.labels, classes, ())
         self._dataset, self._numbers, self._class_names = part.dataset, part.numbers, tuple(class_names)
         self._collate = user_code.optional("collate_fn")
@@ -103,7 +84,7 @@ class RawSource(Source):
 
     def items(self, indices: Indices) -> list[Any]:
         numbers = self._numbers[np.asarray(indices, np.int64)]
-        return list(user_code.call("dataset", _items, self._dataset, numbers.tolist()))
+        return list(user_code.call("dataset", items_of, self._dataset, numbers.tolist()))
 
     def collate(self, items: list[Any]) -> Any:
         if self._collate is not None:
@@ -152,7 +133,7 @@ def has_other_targets(given: Sequence[Any], column: str | None) -> bool:
 def first_items(given: Sequence[Any], count: int) -> list[Any]:
     """The first items of what the user's `dataset` has given; at least one. Raises UsageError."""
     first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
-    return list(user_code.call("dataset", _items, first, list(range(max(min(count, len(first)), 1)))))
+    return list(user_code.call("dataset", items_of, first, list(range(max(min(count, len(first)), 1)))))
 
 
 def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
@@ -165,11 +146,11 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
         raise DataError("your dataset has no samples")
     is_split = str(data.split.__struct_config__.tag) not in WITHOUT_LABELS and not data.is_external
     needs_labels = is_split or bool(data.classes or data.label_map)
-    has_names = any(_names_of(one, data) for one in datasets)
+    has_names = any(listed_classes(one, data) for one in datasets)
     if data.label_column == NONE or not (needs_labels or has_names or data.label_column):
         return _with_labels_at(None, datasets, data, valid)
 
-    (item,) = user_code.call("dataset", _items, datasets[0], [0])
+    (item,) = user_code.call("dataset", items_of, datasets[0], [0])
     key = raw_labels.key_of(item, data.label_column)
     found = _with_labels_at(key, datasets, data, valid)
     if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
@@ -188,24 +169,24 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
     split = str(data.split.__struct_config__.tag)
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     given = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
-    parts = [_Part(dataset, numbers, np.zeros(len(numbers), np.int64)) for dataset, numbers in given]
+    parts = [RawPart(dataset, numbers, np.zeros(len(numbers), np.int64)) for dataset, numbers in given]
     if not len(parts[0].numbers):
         raise DataError("your dataset has no samples")
 
     classes: Sequence[str] = (UNLABELLED,)
     left_out, warnings = LeftOut(), list[str]()
     if data.classes or data.label_map:
-        parts, classes, warnings = _as_declared(parts, key, data, left_out)
+        parts, classes, warnings = as_declared(parts, key, data, left_out)
         names = classes
     else:
-        names = max((_names_of(part.dataset, data) for part in parts), key=len)
+        names = max((listed_classes(part.dataset, data) for part in parts), key=len)
         for place, part in enumerate(parts if key is not None else ()):
-            if table := renumbering(_names_of(part.dataset, data), names):
+            if table := renumbering(listed_classes(part.dataset, data), names):
                 parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
         if split not in WITHOUT_LABELS and not data.is_external:
             # The labels only deal out the samples, so the validation part needs none.
             why = f"data.split.kind: {split} needs class labels"
-            classes, labels = agree(names, [_labels(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
+            classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
             parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]
 
     content: list[Any] = [repr([len(part.numbers) for part in parts[:2]]).encode(), parts[0].labels, parts[1].labels]
@@ -213,7 +194,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
     record = None
     if not data.is_external:
         of_items = patients[0] if patients is not None and len(datasets) == 1 else None
-        parts[:2], record, found = _divided(parts[:2], len(datasets) == 1, of_items, sha256_of(content), data)
+        parts[:2], record, found = divided(parts[:2], len(datasets) == 1, of_items, sha256_of(content), data)
         warnings += found
     if not all(map(np.array_equal, before, (part.numbers for part in parts))):
         content.append(parts[1].numbers)
@@ -236,104 +217,6 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
         history=record,
         valid=None if valid is None else sources[2],
     )
-
-
-def _names_of(dataset: Any, data: Data) -> tuple[str, ...]:
-    """The names of a dataset's classes; none where its `classes` has no order, because the loss need not read it."""
-    with contextlib.suppress(UsageError, TypeError):
-        return names_of(dataset, data.label_column)
-    return ()
-
-
-def _as_declared(
-    parts: list[_Part], key: Any, data: Data, left_out: LeftOut
-) -> tuple[list[_Part], tuple[str, ...], list[str]]:
-    """The parts with the labels of the declared classes, these classes, and warnings. Raises UsageError."""
-    found = [_labels(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
-    listed = [_names_of(part.dataset, data) for part in parts]
-    by_part = []
-    for own, labels in zip(listed, found, strict=True):
-        own_classes, (numbers,) = agree(own or max(listed, key=len), [labels])
-        by_part.append([own_classes[number] for number in numbers])
-
-    counts = Counter(name for names in by_part for name in names)
-    are_indices = not any(listed) and isinstance(found[0][0].value, int)
-    mapped = class_map(data, dict(sorted(counts.items())), are_indices)
-    declared = []
-    for part, labels, names in zip(parts, found, by_part, strict=True):
-        for number, name in zip(part.numbers.tolist(), names, strict=True):
-            if name in mapped.reasons:
-                left_out.add(mapped.reasons[name], f"sample {number}")
-        new = np.array([mapped.numbers.get(name, -1) for name in names], dtype=np.int64)
-        table = {label.value: number for label, number in zip(labels, new.tolist(), strict=True) if number >= 0}
-        declared.append(_Part(raw_labels.Relabelled(part.dataset, key, table), part.numbers, new).at(new >= 0))
-    if not len(declared[0].numbers):
-        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
-    return declared, mapped.classes, mapped.warnings
-
-
-def _divided(
-    parts: list[_Part], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
-) -> tuple[list[_Part], History | None, list[str]]:
-    """The training and the test part as `degan.data.custom.division` has them, their record, and warnings.
-
-    Args:
-        digest: of the parts as they are given; a resumed run with the same one takes its recorded parts.
-    """
-    before = history.of_run(data)
-    if before is None and history.first_release(data) is not None:
-        return parts, None, []
-    numbers, labels = (np.concatenate([part[place] for part in parts]) for place in (1, 2))
-    given = [False] * len(parts[0].numbers) + [True] * len(parts[1].numbers)
-    names = [f"{'test ' * is_one}{number}" for number, is_one in zip(numbers.tolist(), given, strict=True)]
-
-    warnings: list[str] = []
-    if before is not None and before.digests == (digest,):
-        recorded = {entry.name: entry.is_test for entry in before.entries}
-        is_test, record = [recorded.get(name) for name in names], before
-    else:
-        items = (
-            user_code.call("dataset", _items, part.dataset, [one])[0] for part in parts for one in part.numbers.tolist()
-        )
-        if (contents := contents_of(items, len(numbers))) is None:
-            return parts, None, [UNCOMPARED] * (is_single and patients is None)
-        if not division.can_have_copies(contents):
-            return parts, None, []
-        groups = numbers if patients is None else patients[numbers]
-        is_test, rules, inherited, warnings = (
-            division.of_one_dataset(given, contents, labels.tolist(), groups.tolist(), data)
-            if is_single
-            else division.of_given_parts(given, contents, data)
-        )
-        entries = [
-            Entry(names[place], contents[place], 0, part)
-            for part in (False, True)
-            for place in np.argsort(numbers, kind="stable").tolist()
-            if is_test[place] is part
-        ]
-        record = History(
-            digests=(digest,),
-            classes=(UNLABELLED,),
-            channels=0,
-            scales={},
-            entries=entries,
-            version=rules,
-            inherited=inherited,
-        )
-
-    order = np.argsort(numbers, kind="stable")
-    chosen = (order[[is_test[place] is part for place in order.tolist()]] for part in (False, True))
-    return (
-        [_Part(part.dataset, numbers, labels).at(one) for part, one in zip(parts, chosen, strict=True)],
-        record,
-        warnings,
-    )
-
-
-def _items(dataset: Any, numbers: list[int]) -> list[Any]:
-    if callable(getattr(dataset, "__getitems__", None)):
-        return list(dataset.__getitems__(numbers))
-    return [dataset[number] for number in numbers]
 
 
 def datasets_of(given: Any) -> list[Any]:
@@ -382,17 +265,3 @@ def _dataset(given: Any) -> Any:
 
 def _is_array(given: Any) -> bool:
     return hasattr(given, "__array__") and bool(getattr(given, "shape", ()))
-
-
-def _labels(part: _Part, key: Any, why: str, instead: str) -> list[Label]:
-    """The class labels of a part's items. Raises UsageError: one has none, which `why` and `instead` explain."""
-    labels = []
-    for number in part.numbers.tolist():
-        label = raw_labels.label_at(user_code.call("dataset", _items, part.dataset, [number])[0], key)
-        if label is None:
-            raise DataError(
-                f"{why}, and sample {number} of your dataset has none (an integer as its second value, or under the "
-                f"key label or that of data.label_column); add them, or {instead}"
-            )
-        labels.append(Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1))
-    return labels

@@ -153,7 +153,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     ranges = Ranges()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     form = data.size, data.channels, data.label_column
-    of_train, of_test = (_Items(*part, *form) for part in numbers_of_parts(datasets, patients))
+    of_train, of_test = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
     check_column(datasets[0], data.label_column)
     # Random augmentation is then the same at every worker, and so are the copies.
     with user_code.same_numbers():

@@ -1,0 +1,151 @@
+"""The parts of a raw dataset: their items with the labels of the declared classes, and their division."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from degan import user_code
+from degan.data import history
+from degan.data.custom import division, raw_labels
+from degan.data.custom.classes import Label, agree, names_of
+from degan.data.custom.raw_contents import contents_of
+from degan.data.dataset_summary import UNLABELLED, LeftOut
+from degan.data.declared import class_map
+from degan.data.history import Entry, History
+from degan.errors import DataError, UsageError
+from degan.settings.schema.data import Data
+
+UNCOMPARED = (
+    "degan cannot compare the items of your dataset, because of their size or type; if it has copies or several items "
+    "of a patient, set data.group_by, or return (train, test)"
+)
+
+
+class RawPart(NamedTuple):
+    """The items of a dataset that have these numbers, and their labels for the split."""
+
+    dataset: Any
+    numbers: np.ndarray
+    labels: np.ndarray
+
+    def at(self, chosen: np.ndarray) -> RawPart:
+        return RawPart(self.dataset, self.numbers[chosen], self.labels[chosen])
+
+
+def items_of(dataset: Any, numbers: list[int]) -> list[Any]:
+    """The items with these numbers, in one call where the dataset offers that."""
+    if callable(getattr(dataset, "__getitems__", None)):
+        return list(dataset.__getitems__(numbers))
+    return [dataset[number] for number in numbers]
+
+
+def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
+    """The names of a dataset's classes; none where its `classes` has no order, because the loss need not read it."""
+    with contextlib.suppress(UsageError, TypeError):
+        return names_of(dataset, data.label_column)
+    return ()
+
+
+def as_declared(
+    parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
+) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
+    """The parts with the labels of the declared classes, these classes, and warnings. Raises UsageError."""
+    found = [labels_of(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
+    listed = [listed_classes(part.dataset, data) for part in parts]
+    by_part = []
+    for own, labels in zip(listed, found, strict=True):
+        own_classes, (numbers,) = agree(own or max(listed, key=len), [labels])
+        by_part.append([own_classes[number] for number in numbers])
+
+    counts = Counter(name for names in by_part for name in names)
+    are_indices = not any(listed) and isinstance(found[0][0].value, int)
+    mapped = class_map(data, dict(sorted(counts.items())), are_indices)
+    declared = []
+    for part, labels, names in zip(parts, found, by_part, strict=True):
+        for number, name in zip(part.numbers.tolist(), names, strict=True):
+            if name in mapped.reasons:
+                left_out.add(mapped.reasons[name], f"sample {number}")
+        new = np.array([mapped.numbers.get(name, -1) for name in names], dtype=np.int64)
+        table = {label.value: number for label, number in zip(labels, new.tolist(), strict=True) if number >= 0}
+        declared.append(RawPart(raw_labels.Relabelled(part.dataset, key, table), part.numbers, new).at(new >= 0))
+    if not len(declared[0].numbers):
+        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+    return declared, mapped.classes, mapped.warnings
+
+
+def divided(
+    parts: list[RawPart], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
+) -> tuple[list[RawPart], History | None, list[str]]:
+    """The training and the test part as `degan.data.custom.division` has them, their record, and warnings.
+
+    Args:
+        digest: of the parts as they are given; a resumed run with the same one takes its recorded parts.
+    """
+    before = history.of_run(data)
+    if before is None and history.first_release(data) is not None:
+        return parts, None, []
+    numbers, labels = (np.concatenate([part[place] for part in parts]) for place in (1, 2))
+    given = [False] * len(parts[0].numbers) + [True] * len(parts[1].numbers)
+    names = [f"{'test ' * is_one}{number}" for number, is_one in zip(numbers.tolist(), given, strict=True)]
+
+    warnings: list[str] = []
+    if before is not None and before.digests == (digest,):
+        recorded = {entry.name: entry.is_test for entry in before.entries}
+        is_test, record = [recorded.get(name) for name in names], before
+    else:
+        items = (
+            user_code.call("dataset", items_of, part.dataset, [one])[0]
+            for part in parts
+            for one in part.numbers.tolist()
+        )
+        if (contents := contents_of(items, len(numbers))) is None:
+            return parts, None, [UNCOMPARED] * (is_single and patients is None)
+        if not division.can_have_copies(contents):
+            return parts, None, []
+        groups = numbers if patients is None else patients[numbers]
+        is_test, rules, inherited, warnings = (
+            division.of_one_dataset(given, contents, labels.tolist(), groups.tolist(), data)
+            if is_single
+            else division.of_given_parts(given, contents, data)
+        )
+        entries = [
+            Entry(names[place], contents[place], 0, part)
+            for part in (False, True)
+            for place in np.argsort(numbers, kind="stable").tolist()
+            if is_test[place] is part
+        ]
+        record = History(
+            digests=(digest,),
+            classes=(UNLABELLED,),
+            channels=0,
+            scales={},
+            entries=entries,
+            version=rules,
+            inherited=inherited,
+        )
+
+    order = np.argsort(numbers, kind="stable")
+    chosen = (order[[is_test[place] is part for place in order.tolist()]] for part in (False, True))
+    return (
+        [RawPart(part.dataset, numbers, labels).at(one) for part, one in zip(parts, chosen, strict=True)],
+        record,
+        warnings,
+    )
+
+
+def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
+    """The class labels of a part's items. Raises UsageError: one has none, which `why` and `instead` explain."""
+    labels = []
+    for number in part.numbers.tolist():
+        label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)
+        if label is None:
+            raise DataError(
+                f"{why}, and sample {number} of your dataset has none (an integer as its second value, or under the "
+                f"key label or that of data.label_column); add them, or {instead}"
+            )
+        labels.append(Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1))
+    return labels
