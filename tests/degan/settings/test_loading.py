@@ -112,7 +112,7 @@ WRONG = {
     "peers: [redis://a, 5]": "peers[1]: expected text, got whole number",
     "1: 2": "1: unknown key",
     "mode: {name: partial_exchange, remote: late}": "mode.remote: there is no 'late', only",
-    "bus: {minority: alone}": "bus.minority: there is no 'alone' any more",
+    "bus: {minority: flee}": "bus.minority: there is no 'flee', only",
     '"a\\nb\\e[31m": 2': "a b",
 }
 

@@ -84,6 +84,15 @@ def test_a_new_class_starts_untrained(names, tmp_path):
     torch.testing.assert_close(now.logits(samples()), expected)
 
 
+@pytest.mark.parametrize("model", ["dcgan", "resnet"])
+def test_a_decoder_keeps_the_latents_of_each_class(model, tmp_path):
+    networks = {"model": {"name": model, "latent": 3, "width": 2}, "regularisation": {"reconstruction": 1}}
+    earlier, now = warm(tmp_path, GAN | networks, ("effusion", "normal"), (1, 32, 32))
+    latents = samples().flatten(1)[:2, :3]
+    expected = earlier.modules["ema"].eval()(latents, torch.tensor([2, 0]))
+    torch.testing.assert_close(now.modules["ema"].eval()(latents, torch.tensor([0, 1])), expected)
+
+
 def test_a_conditional_pair_keeps_each_class(tmp_path):
     earlier, now = warm(tmp_path, GAN | {"class_statistics": True}, ("effusion", "new", "normal", "ill"))
     before, labels = torch.tensor([0, 1, 2, 0]), torch.tensor([2, 3, 0, 2])
