@@ -26,6 +26,7 @@ import sys
 import tempfile
 from pathlib import Path
 from types import ModuleType
+from unittest import mock
 
 import numpy as np
 import torch
@@ -46,11 +47,11 @@ WORKERS, KILLED = 4, 2
 TIMEOUT_S = 900
 QUIET = {"evaluate_every": 0, "snapshot_every": 0}
 TABLE = np.random.default_rng(0).permutation(np.column_stack(load_diabetes(return_X_y=True, scaled=False)))
-TRAINING_ROWS, TEST_ROWS = TABLE[:320], torch.tensor(TABLE[320:]).float()
+TRAINING_ROWS, TEST_ROWS = TABLE[:320], TABLE[320:]
 
 
 def write_table(folder: Path, example: ModuleType, rows: np.ndarray) -> None:
-    header = ",".join([*example.FEATURES, example.TARGET])
+    header = ",".join([*load_diabetes().feature_names, example.TARGET])
     np.savetxt(folder / example.TABLE, rows, "%g", ",", header=header, comments="")
 
 
@@ -65,7 +66,10 @@ def score(name: str, example: ModuleType, model: torch.nn.Module) -> float:
         images, masks = example.dataset()[1]
         return float(example.metrics(model(images), masks)["dice"])
     if name == "regression":
-        return float(example.metrics(model(TEST_ROWS[:, :-1]), TEST_ROWS[:, -1:])["mae"])
+        with tempfile.TemporaryDirectory() as folder, mock.patch.object(example, "TABLE", Path(folder, "test.csv")):
+            write_table(Path(folder), example, TEST_ROWS)
+            inputs, targets = map(torch.from_numpy, example.dataset())
+        return float(example.metrics(model(inputs), targets)["mae"])
     if name == "lora":
         return float(example.loss(model, example.dataset()[1]))
     labels = torch.arange(1000) % 10

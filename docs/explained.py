@@ -96,7 +96,7 @@ EXPLANATIONS: dict[str, str] = {
     ),
     "data.label_file": "The label list, relative to `root`, if it is not called `labels.csv` or the like.",
     "data.file_column": "The column that names the images or their folders. Without a value: the one that does.",
-    "data.label_column": "The column with the labels; `folder` for class folders, `none` for no labels.",
+    "data.label_column": "The column or key with the labels; `folder` for class folders, `none` for no labels.",
     "data.part_column": "The column that says train, valid or test; `none` if there is none. Without a value: `split`.",
     "data.group_by": (
         "What identifies the patient, so that no patient is in two parts: a column of the label list, an array of the "

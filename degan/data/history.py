@@ -18,7 +18,6 @@ from typing import NamedTuple
 import msgspec
 
 from degan.data.dataset_summary import Found
-from degan.data.names import few
 from degan.data.pixels import Scale
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own, RunData
@@ -187,15 +186,6 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
     removed = {entry.content: entry for entry in history.removed}
     entries = [entry or removed.get(content) for entry, content in zip(entries, contents, strict=True)]
     return Matches(entries, sum(entry is None and name in by_name for name, entry in zip(names, entries, strict=True)))
-
-
-def of_other_classes(ancestor: History | None, classes: Sequence[str]) -> list[str]:
-    """A warning if the weights of `init_from` fit in shape, but belong to other classes."""
-    if ancestor is None or len(ancestor.classes) != len(classes):
-        return []
-    pairs = [f"{new} from {old}" for old, new in zip(ancestor.classes, classes, strict=True) if old != new]
-    fix = "list the classes in data.classes in the order of that run"
-    return [f"init_from: classes start with the weights of other classes ({few(pairs)}); {fix}"] if pairs else []
 
 
 def continued(before: History | None, now: History, matches: Matches) -> tuple[History, str]:

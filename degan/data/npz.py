@@ -200,7 +200,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         chosen = np.flatnonzero((np.array(of_volumes) >= 0) & ~np.array(are_copies))
         valid_source = source_of(volumes, of_volumes, _groups(own, valid.patients), chosen) if len(chosen) else None
 
-    warnings = [*guesses.warnings, *dict.fromkeys(warnings), *history.of_other_classes(ancestor, classes.classes)]
+    warnings = [*guesses.warnings, *dict.fromkeys(warnings)]
     return DataSet(
         read,
         parts=origin,

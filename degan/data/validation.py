@@ -11,8 +11,9 @@ import dataclasses
 import msgspec
 import numpy as np
 
-from degan.data import history
+from degan.data import history, overlap
 from degan.data.base import Source
+from degan.data.custom.division import can_have_copies
 from degan.data.data_set import DataSet
 from degan.data.history import History
 from degan.data.holdout import hold_out
@@ -27,8 +28,11 @@ def with_part(whole: DataSet, data: Data) -> DataSet:
     train = whole.read("train")
     earlier = history.of_run(data) or history.of_ancestor(data)
     contents = whole.history.training_contents(len(train)) if whole.history else [""] * len(train)
+    groups = _groups(train)
+    if whole.history is not None and can_have_copies(contents):
+        groups = overlap.joined(groups, contents, () if train.groups is None else set(groups))
     is_valid = np.array(
-        hold_out(train.labels.tolist(), _groups(train), _earlier_parts(earlier, contents), share=data.validation)
+        hold_out(train.labels.tolist(), groups, _earlier_parts(earlier, contents), share=data.validation)
     )
     if not is_valid.any():
         cause = "the earlier run has trained on all samples" if earlier else "no class has a second patient"

@@ -14,7 +14,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.learner import Learner
+from degan.training.learner import Learner, Step
 from degan.training.task_learner import TaskLearner
 
 # The guard skips a bad batch; a loss that is not finite on so many in a row never trains.
@@ -51,7 +51,7 @@ def _check_loss(learner: TaskLearner, shard: Shard) -> None:
     hooks = [one.register_post_accumulate_grad_hook(reached.append) for one in parameters]
     try:
         for _ in range(BATCHES):
-            gradient, figures = learner.gradients((0, learner.size), shard.next_batch())
+            gradient, figures = _next_gradient(learner, shard)
             loss = float(figures[learner.losses[0]])
             if math.isfinite(loss) and torch.as_tensor(gradient).isfinite().all():
                 break
@@ -69,12 +69,26 @@ def _check_loss(learner: TaskLearner, shard: Shard) -> None:
         raise user_code.refusal("loss", learner.custom.loss, why)
 
 
+def _next_gradient(learner: TaskLearner, shard: Shard) -> Step:
+    """The step of the next batch that the user's code does not skip. Raises UsageError: it skips a whole epoch."""
+    for _ in range(shard.batches_per_epoch + 1):
+        step = learner.gradients((0, learner.size), shard.next_batch())
+        if not learner.has_skipped:
+            return step
+    raise user_code.refusal("loss", learner.custom.loss, "returns nothing for every batch; return the loss")
+
+
 def _check_mode(learner: TaskLearner) -> None:
     mode, optimiser = learner.settings.mode, learner.custom_optimiser
     if optimiser is not None and optimiser.needs_closure and isinstance(mode, PartialExchange):
         raise SettingsError(
             f"mode.name: your optimiser computes gradients of its own, which {mode.__struct_config__.tag} cannot "
             "average; use gossip or federated"
+        )
+    if optimiser and optimiser.needs_backward and isinstance(mode, PartialExchange) and mode.exchange == "gradients":
+        raise SettingsError(
+            "mode.exchange: your optimiser reads what this worker's backward pass leaves, so it cannot apply averaged "
+            "gradients; use parameters"
         )
     if not isinstance(mode, InRounds):
         return

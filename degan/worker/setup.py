@@ -40,7 +40,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN, SEATS, Checkpoint, named_data
 from degan.storage.artifacts.image_grids import is_drawable
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.training import build, initial_weights, keep_local
+from degan.training import build, class_weights, initial_weights, keep_local
 from degan.training.device import pick_device
 from degan.training.flat import count
 from degan.training.learner import Learner
@@ -171,6 +171,7 @@ class Setup:
             # For a fork the launcher has done this.
             with seeded(settings.seed):
                 check_task(learner, shard, evaluator)
+        shared_classes = class_weights.shared_classes(learner, settings, source)
         # Dropout draws from torch's global generator, and own code may draw from any.
         seed = spawn_seed(settings.seed, "global", worker)
         if origin.is_thread:
@@ -205,7 +206,7 @@ class Setup:
             evaluator=evaluator,
             classes=tuple(source.classes),
             counts=counts,
-            facts=_facts(settings, found, source, learner),
+            facts=_facts(settings, found, source, learner, shared_classes),
             found=found,
             sample_reals=sample_reals if is_drawable(source.sample_shape) else None,
             origin=origin,
@@ -281,13 +282,13 @@ def _has_own_networks(settings: Experiment) -> bool:
     return isinstance(settings.model or settings.classifier, AnyOwn)
 
 
-def _data_facts(settings: Experiment, found: Found, source: Source) -> dict[str, Any]:
+def _data_facts(settings: Experiment, found: Found, source: Source, classes: Sequence[str]) -> dict[str, Any]:
     """What the data of all workers must have in common. Where it can differ, the value names the setting that helps."""
-    names = list(source.classes)
+    names = list(classes)
     digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
     if not isinstance(settings.data.split, Own):
-        classes = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"
-        return {"data (classes)": classes, "data (samples)": len(source), "data (digest)": found.digest}
+        shown = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"
+        return {"data (classes)": shown, "data (samples)": len(source), "data (digest)": found.digest}
 
     # The names of a site's folders stay at the site: they may be those of patients.
     facts = {
@@ -300,9 +301,11 @@ def _data_facts(settings: Experiment, found: Found, source: Source) -> dict[str,
     return facts
 
 
-def _facts(settings: Experiment, found: Found, source: Source, learner: Learner) -> dict[str, Any]:
+def _facts(
+    settings: Experiment, found: Found, source: Source, learner: Learner, classes: Sequence[str]
+) -> dict[str, Any]:
     """The values other than settings on which all workers must agree; they must stay small."""
-    facts = _data_facts(settings, found, source)
+    facts = _data_facts(settings, found, source, classes)
     if settings.init_from:
         facts["model (init_from)"] = initial_weights.digest(learner)
     facts |= user_code.facts()

@@ -106,8 +106,8 @@ MUTANTS = (
     Mutant(
         "the range of own wide pictures is that of the training part",
         "degan/data/custom/source.py",
-        "data.channels), ranges)",
-        "data.channels), Ranges() if ranges else ranges)",
+        "_look(of_test, ranges)",
+        "_look(of_test, Ranges())",
         f"{TESTS}/test_own_samples.py::test_the_range_is_that_of_both_parts",
     ),
     Mutant(

@@ -214,8 +214,8 @@ MUTANTS = (
     Mutant(
         "a classifier forgets to clear its gradient",
         CLASSIFIER,
-        "        flat.clear_gradient()\n",
-        "",
+        "        flat.clear_gradient()\n        self._task",
+        "        self._task",
         f"{CLASSIFIED}training_is_that_of_plain_torch",
     ),
     Mutant(

@@ -200,7 +200,6 @@ def _read(
             *layout_warnings.of_patients(found, parts, data),
             *layout_warnings.of_files(files, common.scales),
             *medical.of_ranges(files, common.scales, data),
-            *history.of_other_classes(None if before else earlier, parts.names),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
         content=lambda: whole,

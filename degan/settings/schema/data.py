@@ -165,6 +165,7 @@ class Data(Settings, frozen=True):
         readers: dict[str, tuple[str, ...]]
         readers = dict.fromkeys((*OF_FILES, "plane", "extra_images"), OF_SITES[:1])
         readers |= dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
+        readers["label_column"] = OF_SITES
         values = msgspec.structs.asdict(self)
         for key, names in readers.items():
             if values[key] and self.name not in names:

@@ -190,8 +190,8 @@ def test_images_that_return_keep_their_part(site, tmp_path):
     assert code == 0 and "9 images added (9 training, 0 test)" in log and site.parts() == [set(train), {test[0]}]
 
 
-def test_initial_weights_of_other_classes_are_named(site, tmp_path):
+def test_initial_weights_of_other_classes_are_matched(site, tmp_path):
     site.train(networks=CLASSIFIER)
     earlier, site.run = site.run, tmp_path / "second"
     code, log = site.train(networks=CLASSIFIER, data={"classes": ["b", "a"]}, init_from=str(earlier))
-    assert code == 0 and "(b from a, a from b)" in log
+    assert code == 0 and "classes are matched by name" in log
