@@ -84,7 +84,7 @@ EXPLANATIONS: dict[str, str] = {
     "data.batch_size": "Batch size per worker. A smaller shard repeats its samples to fill one.",
     "data.classes": "The classes of all sites, in label order. A site holds any subset. Empty: inferred.",
     "data.plane": "NIfTI volumes are cut in this [plane](medical.md#orientation); slices of others are left out.",
-    "data.extra_images": "[Types of DICOM and NIfTI images](medical.md#which-images-are-samples) to train on as well.",
+    "data.extra_images": "Other [types of medical images](medical.md#which-images-are-samples) to train on as well.",
     "data.channels": "`1` converts all images to grey, `3` to colour. Without a value: inferred.",
     "data.size": "Side of the square images, also of a custom dataset. Without a value: the model's `image_size`.",
     "data.window": "The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`.",

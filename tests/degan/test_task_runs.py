@@ -117,12 +117,6 @@ def test_the_verdict_is_of_the_metric_and_respects_its_direction(run):
     assert verdict.Comparison(9, 5.0, 3.0, -2.5, -1.5, "psnr", "higher").outcome == "loss"
 
 
-def test_the_interval_of_equal_batches_is_that_of_a_paired_t_test():
-    differences = np.array([0.3, -0.1, 0.4, 0.2, 0.9])
-    expected = stats.ttest_1samp(differences, 0).confidence_interval()
-    assert paired.margin_of_mean(differences, np.full(5, 8)) == pytest.approx((expected.high - expected.low) / 2)
-
-
 def test_load_evaluate_and_export(run, tmp_path, capsys):
     (code := tmp_path / "my.py").write_text(CODE)
     inputs, targets = tasks.DATA[1].tensors

@@ -61,12 +61,12 @@ MUTANTS = (
         "if its or not is_test]",
         "tests/degan/data/test_parts.py::test_of_an_undivided_folder_the_smallest_hashes_of_each_class_are_held_out",
     ),
-    Mutant("the metrics' test part is the training part", EVALUATE, 'size, "test")', 'size, "train")', REFERENCE),
+    Mutant("the metrics' test part is the training part", EVALUATE, 'else "test")', 'else "train")', REFERENCE),
     Mutant(
         "FID against training samples",
         EVALUATE,
-        "Evidence(samples, self._standards[network].reference,",
-        "Evidence(samples, self._standards[network].real,",
+        "against(standard.reference)",
+        "against(standard.real)",
         REFERENCE,
     ),
     Mutant(
@@ -92,7 +92,7 @@ MUTANTS = (
     ),
     Mutant(
         "an accuracy is that of the first test samples",
-        "degan/metrics/accuracy.py",
+        "degan/metrics/task_evaluator.py",
         "np.sort(order[: self._settings.run.evaluate_samples])",
         "np.arange(len(order))[: self._settings.run.evaluate_samples]",
         f"{ODD}::test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier",

@@ -38,7 +38,7 @@ MUTANTS = (
         LAYOUT,
         "for its_role, part in tests.items() if part.filled",
         "for its_role, part in reversed(tests.items()) if part.filled",
-        f"{TESTS}/test_layout.py::test_of_three_parts_the_third_is_left_out_and_named",
+        f"{TESTS}/test_layout.py::test_of_three_parts_the_third_is_for_validation",
     ),
     Mutant(
         "a folder behind a link is not followed",

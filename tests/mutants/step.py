@@ -52,11 +52,11 @@ MUTANTS = (
         "tests/degan/training/test_task.py::test_a_frozen_parameter_that_the_loss_changes_is_in_the_checkpoint",
     ),
     Mutant(
-        "a short last batch counts as a whole one",
-        "degan/metrics/accuracy.py",
-        "np.average(each, weights=sizes)",
-        "np.average(each)",
-        "tests/degan/training/test_task.py::test_metrics_are_means_over_the_test_samples_in_evaluation_mode",
+        "every metric is taken for a mean over cases",
+        "degan/metrics/whole_part.py",
+        "return value == mean or abs(",
+        "return True or abs(",
+        "tests/degan/metrics/test_whole_part.py::test_a_metric_is_that_of_all_cases_whatever_the_batches_and_the_order",
     ),
     Mutant("R1 without its half", PAIR, "loss + 0.5 * weight", "loss + weight", STEP),
     Mutant(
@@ -228,8 +228,8 @@ MUTANTS = (
     Mutant(
         "a classifier does not go on training after it was measured",
         "degan/models/evaluating.py",
-        "    with restored(network):\n",
-        "    if True:\n",
+        "    with restored(network):\n        yield network",
+        "    if True:\n        yield network",
         f"{CLASSIFIED}logits_are_of_the_evaluation_mode_and_training_goes_on",
     ),
     Mutant(
@@ -241,14 +241,14 @@ MUTANTS = (
     ),
     Mutant(
         "accuracy is the share of what is wrong",
-        "degan/metrics/accuracy.py",
-        "found.argmax(dim=1) == batch.labels",
-        "found.argmax(dim=1) != batch.labels",
+        "degan/metrics/task_evaluator.py",
+        "predicted == cases.labels",
+        "predicted != cases.labels",
         "tests/degan/metrics/test_accuracy.py::test_the_metrics_by_hand",
     ),
     Mutant(
         "the checkpoint of the lowest accuracy is the best",
-        "degan/metrics/evaluate.py",
+        "degan/metrics/metric.py",
         "else 1 - metric.value",
         "else metric.value",
         "tests/degan/metrics/test_accuracy.py::test_the_best_is_the_lowest_score",

@@ -12,8 +12,9 @@ import torch
 import config
 from degan.data.base import ImageSource
 from degan.data.movielens import RatingSource
-from degan.errors import DataError, WeightsError
-from degan.metrics import accuracy
+from degan.errors import WeightsError
+from degan.data.data_set import DataSet
+from degan.metrics import task_evaluator
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import evaluator_of
 from degan.metrics.metric import Metric, score
@@ -31,17 +32,19 @@ def source_of(labels):
     return ImageSource(pixels, np.array(labels, dtype=np.int64), ["a", "b", "c", "d"])
 
 
+def give(monkeypatch, source):
+    """Every part of the data is this source; returns the list of the readings."""
+    asked = []
+    monkeypatch.setattr(source, "resized", lambda size: source)
+    monkeypatch.setattr(task_evaluator, "dataset", lambda data: asked.append(data.name) or DataSet(lambda part: source, "", ""))
+    return asked
+
+
 @pytest.fixture
 def evaluator(monkeypatch):
     """An evaluator of the seven samples, in batches of three."""
-    asked = []
-
-    def load(data, image_size, part):
-        asked.append((data.name, image_size, part))
-        return source_of(LABELS)
-
-    monkeypatch.setattr(accuracy, "load", load)
-    monkeypatch.setattr(accuracy, "_BATCH_SIZE", 3)
+    asked = give(monkeypatch, source_of(LABELS))
+    monkeypatch.setattr(task_evaluator, "_BATCH_SIZE", 3)
     found = TaskEvaluator(experiment())
     found.asked = asked
     return found
@@ -67,8 +70,9 @@ def test_the_metrics_by_hand(evaluator):
     assert (loss.name, loss.value) == ("loss", pytest.approx((5 * math.log(2) + 2 * math.log(6)) / 7))
     assert by_class.name == "accuracy_by_class"
     assert by_class.value[:2] == [0.75, 0.5] and math.isnan(by_class.value[2]) and by_class.value[3] == 1.0
-    assert evaluator.classes == 4 and evaluator.asked == [("digits", 8, "test")], "the test part is loaded once"
+    assert evaluator.classes == 4 and evaluator.asked == ["digits"], "the test part is loaded once"
     assert share.seconds > 0
+    assert by_class.details == {"cases": 7, "patients": 7, "classes": ["a", "b", "c", "d"], "counts": [4, 2, 0, 1]}
     # Of the pairs of a class's sample and another sample, 8.5 of 12, 7.5 of 10 and all are in the right order.
     assert (auroc.name, auroc.value) == ("auroc", pytest.approx((8.5 / 12 + 7.5 / 10 + 1) / 3))
     assert evaluator.newest_confusion == [[3, 0, 1, 0], [1, 1, 0, 0], [0, 0, 0, 0], [0, 0, 0, 1]]
@@ -83,14 +87,14 @@ def test_a_logit_that_is_not_finite_is_no_answer(evaluator):
         return found
 
     share, loss, by_class, auroc = evaluator.evaluate(logits)
-    # The spoilt answers are those of the first sample of each batch: 0, 3 and 6.
+    # The spoilt answers are those of the first sample of each batch: 0, 3 and 5.
     assert share.value == pytest.approx(4 / 7) and math.isnan(loss.value) and math.isnan(auroc.value)
-    assert by_class.value[:2] == [0.5, 1.0] and by_class.value[3] == 0.0
+    assert by_class.value[:2] == [0.5, 0.5] and by_class.value[3] == 1.0
 
 
 def test_a_part_of_the_test_samples_is_the_same_each_time_and_from_all_over(monkeypatch):
     labels = np.repeat(np.arange(4), 60)
-    monkeypatch.setattr(accuracy, "load", lambda *words: source_of(labels))
+    give(monkeypatch, source_of(labels))
     settings = msgspec.structs.replace(experiment(), run=Run(evaluate_samples=64))
     seen = []
 
@@ -109,16 +113,15 @@ def test_logits_of_another_shape_are_refused(evaluator):
         evaluator.evaluate(lambda samples: torch.zeros(len(samples), 5))
 
 
-def test_data_without_test_samples_is_refused(monkeypatch):
-    monkeypatch.setattr(accuracy, "load", lambda *words: source_of([]))
-    with pytest.raises(DataError, match="digits has none"):
-        TaskEvaluator(experiment()).evaluate(answers())
+def test_data_without_test_samples_has_no_metrics(monkeypatch):
+    give(monkeypatch, source_of([]))
+    assert TaskEvaluator(experiment()).evaluate(answers()) == []
 
 
 def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
     # Half a star, three stars and five.
     ratings = RatingSource(np.array([[0, 1], [1, 0], [1, 1]]), np.array([0, 5, 9]), (2, 2))
-    monkeypatch.setattr(accuracy, "load", lambda *words: ratings)
+    give(monkeypatch, ratings)
     settings = config.build(plain("classifier[matrix_factorisation].factors", 3))
     evaluator = evaluator_of(settings)
     # The predictions are 1.5, 3 and 4.

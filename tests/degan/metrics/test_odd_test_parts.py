@@ -16,6 +16,7 @@ from degan.metrics.kid_precision_recall import cover, density, kid, precision
 from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.worker.progress import text_of
+from tests.degan.metrics.test_accuracy import give
 from tests.degan.metrics.test_evaluator import COUNT, FAKE, TEST, Planted, by_hand, pictures
 from tests.support.classifiers import experiment
 
@@ -45,9 +46,7 @@ def test_measures_of_neighbours_compare_the_whole_sorted_part_by_value(plant):
 
 def test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier(monkeypatch):
     pixels = np.repeat(np.arange(4, dtype=np.uint8), 50)[:, None, None, None] * np.ones((1, 1, 8, 8), np.uint8)
-    monkeypatch.setattr(
-        "degan.metrics.accuracy.load", lambda *words: ImageSource(pixels, np.repeat(np.arange(4), 50), list("abcd"))
-    )
+    give(monkeypatch, ImageSource(pixels, np.repeat(np.arange(4), 50), list("abcd")))
     settings = experiment()
     settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, evaluate_samples=100))
     evaluator = TaskEvaluator(settings)
@@ -59,7 +58,7 @@ def test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier(monkeypat
     metrics = {metric.name: metric for metric in evaluator.evaluate(logits)}
     share, by_class = metrics["accuracy"], metrics["accuracy_by_class"]
     assert by_class.value == [1, 1, 1, 0] and 0.6 < share.value < 0.9
-    rows = np.array(evaluator.confusion(logits))
+    rows = np.array(evaluator.newest_confusion)
     assert rows.sum() == 100 and rows[3, 0] == rows[3].sum() > 10 and share.value == np.trace(rows) / 100
 
 

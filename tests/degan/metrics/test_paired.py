@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from scipy.stats import binomtest
+from scipy.stats import binomtest, bootstrap, ttest_rel
+from sklearn.metrics import roc_auc_score
 
-from degan.metrics.paired import compare
+from benchmarks import intervals
+from degan.metrics import paired
+from degan.metrics.rows import WholeSet
+from degan.runtime.baseline import of_accuracies
+
+
+def compare(alone, together, patients=None):
+    return of_accuracies(alone, together, np.arange(alone.shape[1]) if patients is None else patients)
 
 
 def answers(gained: int, lost: int, same: int) -> tuple[np.ndarray, np.ndarray]:
@@ -60,3 +68,50 @@ def test_the_interval_covers_the_true_difference(seeds, spread):
         found = compare(alone, together)
         covered += found.low <= 0.02 <= found.high
     assert 0.92 <= covered / 500 <= 0.99
+
+
+def test_the_interval_of_values_per_case_is_that_of_a_paired_t_test_of_the_patients():
+    random = np.random.default_rng(0)
+    alone = random.normal(50, 20, (200, 1)) + random.normal(0, 1, (200, 3))
+    together = alone + random.normal(0.3, 1, (200, 1)) + random.normal(0, 0.1, (200, 3))
+    expected = ttest_rel(together.mean(1), alone.mean(1)).confidence_interval()
+    found = paired.of_means(alone.reshape(1, -1), together.reshape(1, -1), np.arange(600) // 3)
+    assert found[:2] == pytest.approx(tuple(expected), abs=0.006)
+
+
+def aurocs(trial):
+    return [intervals.statistic("AUROC", trial.labels, scores) for scores in trial.scores]
+
+
+def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients():
+    trial = intervals.simulated(np.random.default_rng(1), 150, (4, 4), (1.0, 1.3))
+
+    def difference(patients):
+        places = (4 * patients[:, None] + np.arange(4)).ravel()
+        alone, together = (roc_auc_score(trial.labels[places], scores[places]) for scores in trial.scores)
+        return together - alone
+
+    expected = bootstrap((np.arange(150),), difference, n_resamples=300, method="percentile", rng=0).confidence_interval
+    found = paired.of_wholes(*aurocs(trial), trial.patients)
+    assert found[:2] == pytest.approx(tuple(expected), abs=0.2 * (expected.high - expected.low)) and not found.doubt
+
+
+@pytest.mark.parametrize("metric", intervals.METRICS)
+@pytest.mark.parametrize("patients", [4, 30])
+def test_without_a_true_difference_one_verdict_in_twenty_claims_one(metric, patients, monkeypatch):
+    monkeypatch.setattr(paired, "RESAMPLES", 60)
+    assert np.mean(intervals.claims(metric, patients, "1 to 100", intervals.SKILL, trials=100) != 0) <= 0.07
+
+
+def test_too_few_events_are_unclear_however_large_the_difference():
+    labels = np.arange(100) < 3
+    trial = intervals.Trial(np.arange(100), labels, np.stack([-1.0 * labels, 1.0 * labels]))
+    found = paired.of_wholes(*aurocs(trial), trial.patients)
+    assert found.low <= 0 < found.high and "event" in found.doubt
+
+
+@pytest.mark.parametrize("values", [(1.0, 1.0), (0.0, 0.0), (0.2, 0.9)])
+def test_no_interval_is_without_width(values):
+    constants = [WholeSet(value, lambda places, value=value: value) for value in values]
+    for found in (paired.of_wholes(*constants, np.arange(40)), paired.of_means(*np.full((40, 1, 2), values).T)):
+        assert found.high - found.low > 0.05

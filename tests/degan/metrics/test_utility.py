@@ -52,7 +52,7 @@ def test_only_samples_of_the_right_class_are_useful():
             torch.rand(1)
             return factor * train.take(np.flatnonzero(train.labels == (label + shift) % 8)[:count])
 
-        return evaluator.measure(Conditional(classes, draw), shard)
+        return {one.name: one.value for one in evaluator.measure(Conditional(classes, draw), shard)}
 
     before = torch.get_rng_state()
     honest = measured(0)

@@ -65,7 +65,7 @@ def refused(**blocks) -> str:
         ({"run": None}, "run: expected block, got null"),
         ({"connect_timeout_s": float("nan")}, "connect_timeout_s: expected number > 0.0, got .nan"),
         ({"connect_timeout_s": float("-inf")}, "connect_timeout_s: expected number > 0.0, got -.inf"),
-        ({"data": {"name": "digits", "root": 5}}, "data.root: expected text or null, got 5"),
+        ({"data": {"name": "digits", "root": 5}}, "data.root: expected text or list or null, got 5"),
         ({"data": {"name": "digits", "download": 1}}, "data.download: expected true or false, got 1"),
         ({"optimiser": {"betas": [0.5]}}, "optimiser.betas: expected list of length 2, got 1"),
         ({"peers": "redis://:sEcret@h"}, "peers: expected whole number or list, got text"),

@@ -296,9 +296,9 @@ def test_metrics_are_means_over_the_test_samples_in_evaluation_mode():
     assert found == pytest.approx({"mae": float(errors.abs().mean()), "loss": float(errors.square().mean())})
 
 
-def test_a_metric_that_is_nan_for_some_batches_is_named(caplog):
-    set_up(metrics=lambda model, batch: {"dice": torch.nan if batch[1][0] == TARGETS[96] else 1.0})
-    assert "dice is NaN for some test batches" in caplog.text
+def test_a_metric_that_is_nan_for_some_cases_is_named(caplog):
+    set_up(metrics=lambda model, batch: {"dice": torch.where(batch[1] == TARGETS[96], torch.nan, 1.0)})
+    assert "dice is NaN for some cases" in caplog.text
 
 
 def test_a_loss_that_draws_noise_or_differentiates_is_measured_alike_each_time():
@@ -410,7 +410,7 @@ def changing_keys(model, batch):
         ({"loss": nn.MSELoss}, "loss is the class MSELoss"),
         ({"metrics": changing_keys, "dataset": (DATA[0], (INPUTS[:9], TARGETS[:9]))}, "line .*: return .* same keys"),
         ({"metrics": lambda model, batch: 0.5}, "metrics .test_task.py, line .* by name"),
-        ({"metrics": lambda model, batch: {"a": batch[1]}}, "metrics .test_task.py, line .* 8 values"),
+        ({"metrics": lambda model, batch: {"a": batch[0]}}, "metrics .test_task.py, line .* 8 x 4 values"),
         ({"metrics": lambda model, batch: {"a\x1b[2J": 1}}, "printable"),
         ({"optimiser": lambda _: torch.optim.SGD(OTHER.parameters())}, "optimiser .test_task.py, .* other parameters"),
         ({"optimiser": torch.optim.SGD(OTHER.parameters())}, "other parameters"),

@@ -143,7 +143,7 @@ def test_a_count_beyond_a_batch_is_one_draw(run, tmp_path, capsys, count):
 
 def test_a_worker_that_measured_nothing_has_no_best(run, capsys, tmp_path):
     assert generate.main([str(run), "--worker", "1", "--best", "--out", str(tmp_path / "x.npz")]) == 2
-    assert "no checkpoint of worker 1 that was evaluated" in capsys.readouterr().err
+    assert "no best checkpoint of worker 1" in capsys.readouterr().err
 
 
 def test_a_grid_is_square_and_a_folder_has_one_picture_each(run, capsys, tmp_path):
@@ -228,7 +228,7 @@ def test_evaluate_hands_on_what_is_set_and_the_weights_file(run, monkeypatch, ca
             assert sample(3).shape == (3, *SHAPE)
             return []
 
-    monkeypatch.setattr("degan.metrics.accuracy.Evaluator", Watched)
+    monkeypatch.setattr("degan.metrics.evaluators.Evaluator", Watched)
     output_of(evaluate, capsys, run, "--set", "data.root=elsewhere", "--samples", 65, "--inception", "weights.pth")
     output_of(evaluate, capsys, run, "--set", "run.evaluate_samples=66")
     (settings, weights), (other, none) = made
