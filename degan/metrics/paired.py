@@ -24,9 +24,9 @@ from degan.storage.runs.verdict import CONFIDENCE
 
 # With fewer patients even a difference in the same direction for all of them has a chance above 5%.
 LEAST_PATIENTS = 6
-RESAMPLES = 400
+RESAMPLES = 200
 # The jackknife leaves out groups of patients where there are more.
-_MOST_GROUPS = 100
+_MOST_GROUPS = 50
 # A metric that needs an event is undefined in more resamples than this with fewer than five patients who have one.
 _MOST_UNDEFINED = 0.01
 _SEED = 1021

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import torch
 
+from degan import user_code
 from degan.errors import UsageError
 from degan.metrics.metric import Metric
 from degan.runtime import final_model
@@ -80,6 +81,8 @@ class BestRound:
             if abs(metric.value) < math.sqrt(LARGEST):
                 figure = Figure(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
+            else:
+                user_code.warn(f"{kind.word} is not finite on this worker's validation data, which then chooses nothing")
 
         if before.step >= step:
             # A resumed run shows its last step again, and a slow worker has taken the choice of a later round.

@@ -175,6 +175,8 @@ def test_the_root_of_a_built_in_dataset_does_not_reach_a_custom_one(tmp_path):
     (tmp_path / "e.yaml").write_text("name: e\ndata: {name: mnist, root: data}\nmodel: {name: mlp}")
     assert degan.settings.load(tmp_path / "e.yaml", code=str(tmp_path / "my.py")).data.root is None
     assert degan.settings.load(tmp_path / "e.yaml", ["data.root=x"], code=str(tmp_path / "my.py")).data.root == "x"
+    (tmp_path / "e.yaml").write_text("name: e\ndata: {root: data}\nmodel: {name: mlp}")
+    assert degan.settings.load(tmp_path / "e.yaml", code=str(tmp_path / "my.py")).data.root == "data"
 
 
 def test_a_site_with_one_image_of_each_class_has_two_test_images(tmp_path):

@@ -91,7 +91,7 @@ def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients(
         alone, together = (roc_auc_score(trial.labels[places], scores[places]) for scores in trial.scores)
         return together - alone
 
-    expected = bootstrap((np.arange(150),), difference, n_resamples=300, method="percentile", rng=0).confidence_interval
+    expected = bootstrap((np.arange(150),), difference, n_resamples=150, method="percentile", rng=0).confidence_interval
     found = paired.of_wholes(*aurocs(trial), trial.patients)
     assert found[:2] == pytest.approx(tuple(expected), abs=0.2 * (expected.high - expected.low)) and not found.doubt
 

@@ -16,6 +16,8 @@ from safetensors.torch import load_file
 
 import config
 import degan
+from degan import user_code
+from degan.cli import export
 from degan.reports import study_table
 from degan.reports.run_page import parts_of
 from degan.storage.runs import sites, verdict
@@ -78,6 +80,51 @@ def test_a_study_behind_a_proxy_from_the_check_to_the_leaders_model(make, monkey
     mine, of_site = (degan.load(run, classifier=network).state_dict() for run in ("led", "runs/berlin"))
     assert all(torch.equal(mine[name], of_site[name]) for name in of_site)
     wait_for(lambda: "1:report" in read_text(Path("study.study/relay") / finish_marks.MARKS), "the relay to keep it")
+
+
+LEVEL = """
+import torch
+class Level(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.level = torch.nn.Parameter(torch.zeros(1))
+    def forward(self, x):
+        return self.level.expand(len(x))
+def model(): return Level()
+def loss(outputs, targets): return -outputs.mean()
+def metrics(outputs, targets): return {"mse": (outputs - targets).square()}
+def dataset(root, part):
+    count, target = {"train": (7, 0), "test": (6, 9), "valid": (3, int(root.rpartition("/")[2]))}[part]
+    return torch.zeros(count, 1), torch.full((count,), float(target))
+"""
+
+
+def test_the_organiser_and_a_late_site_get_the_best_round_of_a_study_that_has_ended_early(make):  # noqa: F811
+    """Each round raises the model's one number by 1. The two sites' validation data is best at 2 and at 4."""
+    study = make(steps=50)
+    edit(study, "{name: digits, batch_size: 8}", "{name: own, batch_size: 2, split: {kind: own}}")
+    edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "optimiser: {algorithm: sgd, lr: 0.5}")
+    edit(study, "evaluate_every: 0", "evaluate_every: 1, patience: 2, share_verdict: true")
+    study.file.write_text(f"{study.file.read_text()}classifier: {{name: task}}\n")
+    Path("level.py").write_text(LEVEL)
+    study.relay()
+    for sites_now in ({"hamburg": 2, "berlin": 4}, {"paris": 20}):
+        joined = [
+            study.join(study.invite(site, "--code", "level.py").name, "--code", "level.py", "--root", target)
+            for site, target in sites_now.items()
+        ]
+        assert {site.wait(DEADLINE_S) for site in joined} == {0}, read_text(joined[0].log)
+        assert main(["report", "study.yaml", "--out", "led"]) == 0
+
+    for run in ("led", "runs/hamburg", "runs/berlin", "runs/paris"):
+        for words, level in (([], 5), (["--best"], 3)):
+            assert export.main([run, "--code", "level.py", "--out", f"{run}/{level}.safetensors", *words]) == 0
+            assert load_file(f"{run}/{level}.safetensors")["level"].item() == pytest.approx(level)
+    rows = rows_of("led")
+    assert {rows[site]["state"] for site in ("hamburg", "berlin", "paris")} == {"finished"}
+    assert verdict.read(Path("runs/paris/w2")).batches == 10, "alone trains as long as the study, also where absent"
+    assert [float(rows["paris"][side]) for side in ("alone", "together")] == pytest.approx([16, 16])
+    user_code.give({})
 
 
 def test_the_leaders_mixture_grows_with_a_site_that_comes_after_the_end(make, capsys):  # noqa: F811
