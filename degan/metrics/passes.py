@@ -5,12 +5,14 @@ cases than the batches. The model still sees each case once, in a batch of the u
 
 * For `function(outputs, targets)` the rows of both are kept, on the CPU.
 * For `function(model, batch)` the items are kept, with the inputs and outputs of the model's calls. A later call with
-  the same inputs returns the kept outputs; any other call runs the model.
+  the same inputs returns the kept outputs; any other call runs the model. So does a call that leaves something
+  behind, in an attribute or through a hook.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -28,6 +30,9 @@ _MOST_CALLS = 4
 # A pass over all cases at once needs about so many times the memory of its inputs.
 _ACTIVATIONS = 32
 _CPU = torch.device("cpu")
+
+# Called with a module, its arguments, and the function that runs it on them; returns the outputs.
+Handler = Callable[[nn.Module, Any, Callable[[], Any]], Any]
 
 
 class UnequalError(Exception):
@@ -111,6 +116,8 @@ class OutputsPass:
 
     def joined(self, passes: Sequence[Any]) -> OutputsPass:
         """The cases of all these passes. Raises UnequalError."""
+        if not all(isinstance(one, OutputsPass) for one in passes):
+            raise UnequalError
         return OutputsPass(self.function, Tree.joined([one.rows for one in passes]), sum(one.count for one in passes))
 
 
@@ -166,11 +173,13 @@ class BatchPass:
             return self.result[0]
         places = np.arange(self.count) if places is None else places
         batch = self.collate([self.items[place] for place in places.tolist()])
-        with _intercepted(self.network, functools.partial(self._replay, places)):
+        with _intercepted(self.network, functools.partial(_replay, list(self.calls), places)):
             return self.function(batch)
 
     def joined(self, passes: Sequence[Any]) -> BatchPass:
         """As of `OutputsPass`."""
+        if not all(isinstance(one, BatchPass) for one in passes):
+            raise UnequalError
         items = [item for one in passes for item in one.items]
         try:
             self.collate(items)
@@ -190,20 +199,24 @@ class BatchPass:
     def _record(self, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
         if len(self.calls) == _MOST_CALLS:
             return forward()
-        kept = Tree.of(inputs, self.count)
+        kept, attributes = Tree.of(inputs, self.count), _attributes(module)
         outputs = forward()
         call = Call(module, kept, Tree.of(outputs, self.count))
-        if any(call.inputs.has_rows) and call.outputs.is_rows:
+        is_pure = _is_unchanged(module, attributes) and not _has_inner_hooks(module)
+        if is_pure and any(call.inputs.has_rows) and call.outputs.is_rows:
             self.calls.append(call)
         return outputs
 
-    def _replay(self, places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
-        leaves, structure = tree_flatten(inputs)
-        for call in self.calls:
-            is_alike = call.module is module and call.inputs.structure == structure
-            if is_alike and all(map(_are_equal, tree_leaves(call.inputs.at(places)), leaves)):
-                return call.outputs.at(places, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
-        return forward()
+
+def _replay(calls: list[Call], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
+    """The outputs of the first of the calls that had these inputs, which is then used up; else those of the model."""
+    leaves, structure = tree_flatten(inputs)
+    for number, call in enumerate(calls):
+        is_alike = call.module is module and call.inputs.structure == structure
+        if is_alike and all(map(_are_equal, tree_leaves(call.inputs.at(places)), leaves)):
+            del calls[number]
+            return call.outputs.at(places, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
+    return forward()
 
 
 Pass = OutputsPass | BatchPass
@@ -224,34 +237,55 @@ def _are_equal(first: Any, second: Any) -> bool:
     return type(first) is type(second) and isinstance(first, int | float | str | None) and first == second
 
 
+def _attributes(module: nn.Module) -> list[tuple[Any, int]]:
+    """What shows that a pass has left something in a module or its layers, as an auxiliary loss does."""
+    values = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(recurse=False)))
+    return [(value, len(value) if isinstance(value, list | dict) else 0) for value in values]
+
+
+def _is_unchanged(module: nn.Module, before: list[tuple[Any, int]]) -> bool:
+    now = _attributes(module)
+    return len(now) == len(before) and all(a is b and m == n for (a, m), (b, n) in zip(before, now, strict=True))
+
+
+def _has_inner_hooks(module: nn.Module) -> bool:
+    return any(layer._forward_hooks or layer._forward_pre_hooks for layer in module.modules() if layer is not module)
+
+
+class _Interceptor:
+    """Stands for a module's `forward`; `outermost` has the interceptor whose call is running."""
+
+    def __init__(self, module: nn.Module, handle: Handler, outermost: list[_Interceptor]):
+        self._module, self._forward, self._handle, self._outermost = module, module.forward, handle, outermost
+        self.__wrapped__ = module.forward
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        forward = functools.partial(self._forward, *arguments, **named)
+        if self._outermost or torch.is_grad_enabled() or self._module.training:
+            return forward()
+        self._outermost.append(self)
+        try:
+            return self._handle(self._module, (arguments, named), forward)
+        finally:
+            self._outermost.clear()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """A copy of the module has its own `forward`."""
+        return copy.deepcopy(self._forward, memo)
+
+
 @contextlib.contextmanager
-def _intercepted(network: nn.Module, handle: Callable[[nn.Module, Any, Callable[[], Any]], Any]) -> Iterator[None]:
-    """A context in which `handle(module, inputs, forward)` makes the outermost calls of a network and its children.
+def _intercepted(network: nn.Module, handle: Handler) -> Iterator[None]:
+    """A context in which `handle` makes the outermost calls of a network and of its children.
 
     A call that needs gradients, or one in training mode, whose outputs depend on the whole batch, is left alone.
     """
     is_compiled = hasattr(network, "_orig_mod") or isinstance(network, torch.jit.ScriptModule)
     children = [] if is_compiled else [one for one in network.children() if next(one.parameters(), None) is not None]
-    before = {module: vars(module).get("forward") for module in (network, *children)}
-    is_inside = False
-
-    def intercepting(module: nn.Module, forward: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(forward)
-        def call(*arguments: Any, **named: Any) -> Any:
-            nonlocal is_inside
-            if is_inside or torch.is_grad_enabled() or module.training:
-                return forward(*arguments, **named)
-            is_inside = True
-            try:
-                return handle(module, (arguments, named), lambda: forward(*arguments, **named))
-            finally:
-                is_inside = False
-
-        return call
-
-    for module in before:
-        if not isinstance(module, torch.jit.ScriptModule):
-            vars(module)["forward"] = intercepting(module, module.forward)
+    modules = [one for one in (network, *children) if not isinstance(one, torch.jit.ScriptModule)]
+    before, outermost = {module: vars(module).get("forward") for module in modules}, list[_Interceptor]()
+    for module in modules:
+        vars(module)["forward"] = _Interceptor(module, handle, outermost)
     try:
         yield
     finally:

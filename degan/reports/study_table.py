@@ -17,8 +17,9 @@ from degan.reports import text, verdict_text
 from degan.settings import Experiment
 from degan.settings.schema.modes import InRounds
 from degan.storage.runs import facts, metrics
-from degan.storage.runs.records import Records
-from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, Site, Study
+from degan.storage.runs.provenance import BEST
+from degan.storage.runs.records import Records, whole
+from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, Site, Study, final_step, vote
 from degan.storage.runs.verdict import Comparison
 from degan.utils.atomic import write_whole
 
@@ -109,11 +110,15 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         names = [name for name in names if text.word(name) != verdict_text.word(judged[0])]
     names = names[:MOST_METRICS]
 
+    last, best = final_step(study.sites, settings), vote(study.sites, BEST).step
+    unit = "round" if isinstance(settings.mode, InRounds) else "step"
+
     rows = []
     for site in study.sites:
-        row = _of_site(site, settings) | (_of_metrics(records, names, site) if site in counted else {})
+        row = _of_site(site, unit, last) | (_of_metrics(records, names, site) if site in counted else {})
         verdict = verdicts.get(site.name)
-        rows.append(row | (_compared(verdict.overall) if verdict and verdict.overall else {}))
+        row |= _compared(verdict.overall) if verdict and verdict.overall else {}
+        rows.append(row | (_at_best(records, site, unit, best) if site in counted and best not in (None, last) else {}))
         if verdict and verdict.own:
             rows.append(_named(f"{site.name}, its own classes") | _compared(verdict.own))
     if len(judged) > 1:
@@ -127,6 +132,8 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     notes = [
         f"The sites of the study {settings.name}.",
         "Each is tested on its own data, whose classes may differ from the others'." if names or judged else "",
+        f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
+        f"The best {unit} on the sites' validation data is {best:,}." if best else "",
         verdict_text.method(verdicts).replace("worker", "site"),
         "Differences are in percentage points." if judged and not judged[0].metric else "",
         *(
@@ -164,19 +171,32 @@ def _named(name: str) -> dict[str, Value]:
     return {"site": Value(name, {"site": name})}
 
 
-def _of_site(site: Site, settings: Experiment) -> dict[str, Value]:
-    unit, report = "round" if isinstance(settings.mode, InRounds) else "step", site.report
+def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[str, Value]:
+    """The main metric of the best round's model, on the site's test data."""
+    name = facts.principal(records) or ""
+    value = records.measures.get(name, {}).get(site.worker, {}).get(best or 0)
+    if value is None:
+        return {}
+    shown = f"{value:.1%}" if metrics.kind_of(name).unit == "share" else text.short(value)
+    return {f"best {unit}": Value(shown, {f"best_{unit}": value})}
+
+
+def _of_site(site: Site, unit: str, last: int) -> dict[str, Value]:
+    report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
     row = _named(site.name) | {"state": Value(site.state + where, {"state": site.state, "step": site.step})}
     if report and report.samples is not None:
         row["training samples"] = Value(text.count(report.samples), {"training_samples": report.samples})
     if report and report.step >= site.step:
-        row[f"{unit}s"] = Value(f"{report.took_part:,} of {settings.run.steps:,}", {f"{unit}s": report.took_part})
+        row[f"{unit}s"] = Value(f"{report.took_part:,} of {last:,}", {f"{unit}s": report.took_part})
     return row
 
 
 def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str, Value]:
     row = {}
+    line = records.details.get(names[0], {}).get(site.worker, {}) if names else {}
+    if line.get("step") and (cases := whole(line.get("cases"))):
+        row["test samples"] = Value(text.count(cases), {"test_samples": cases})
     for name in names:
         shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
         at = records.measures[name].get(site.worker, {})

@@ -123,7 +123,9 @@ def load(
         overrides = [*code_option.chosen(code, own, _mode_of(data)), *overrides]
     if "data.name=own" in code_option.overrides(code) and isinstance(block := data.get("data"), dict):
         # The folder of a built-in dataset is not that of the user's function, which takes its place.
-        data["data"] = {key: value for key, value in block.items() if key != "root" or block.get("name", "own") in OF_SITES}
+        data["data"] = {
+            key: value for key, value in block.items() if key != "root" or block.get("name", "own") in OF_SITES
+        }
     given = [setting for item in [*code_option.overrides(code), *overrides] for setting in _given(item)]
     for keys, value in sorted(given, key=_rank):
         _override(data, keys, value, own)

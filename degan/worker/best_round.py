@@ -82,7 +82,9 @@ class BestRound:
                 figure = Figure(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
             else:
-                user_code.warn(f"{kind.word} is not finite on this worker's validation data, which then chooses nothing")
+                user_code.warn(
+                    f"{kind.word} is not finite on this worker's validation data, which then chooses nothing"
+                )
 
         if before.step >= step:
             # A resumed run shows its last step again, and a slow worker has taken the choice of a later round.

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from degan.runtime import connect, final_model
-from degan.storage.runs import attendance, outgoing, provenance, verdict
+from degan.storage.runs import attendance, choice, outgoing, provenance, verdict
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import number, whole
@@ -66,6 +66,9 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have lines of steps that it has not reached again.
     reached = [line for line in lines if (number(line.get("step")) or 0) <= step]
+    figures = [line for line in reached if number(line.get("value")) is not None]
+    record = choice.read(home)
+    at_best = [line for line in figures if record and line.get("step") == record.choice.best != step]
     found = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
     return SiteReport(
         step=step,
@@ -73,6 +76,7 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         samples=len(setup.shard)
         if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
         else None,
-        metrics={str(line.get("metric")): line for line in reached if number(line.get("value")) is not None},
+        metrics={f"{line.get('metric')} at the best step": line for line in at_best}
+        | {str(line.get("metric")): line for line in figures},
         verdict=msgspec.structs.replace(found, classes=[], sites=[]) if found and found.step == step else None,
     )

@@ -5,18 +5,15 @@ from __future__ import annotations
 import json
 import warnings
 
-import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from scipy import stats
 
 import degan
 from benchmarks import plain_loop
 from degan import user_code
 from degan.cli import compare, evaluate, export
 from degan.errors import UsageError
-from degan.metrics import paired
 from degan.settings import code_option
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import verdict

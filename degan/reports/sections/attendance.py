@@ -25,7 +25,7 @@ def sentences(run: Run) -> list[str]:
         home = run.folder / f"w{number}"
         if home.is_dir():
             record = attendance.read(home, run.log_every)
-            text = named(_described(record, number, unit, settings.run.steps), settings.seats)
+            text = named(_described(record, number, unit, run.planned_steps or 0), settings.seats)
             found.append(text[0].upper() + text[1:] if text.startswith("worker ") else text)
     return found
 

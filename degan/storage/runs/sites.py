@@ -30,7 +30,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         step: of its model.
         took_part: in how many steps it has trained.
         samples: of its training; None where the mode does not send this number.
-        metrics: its newest line of metrics.jsonl for each metric that is one number.
+        metrics: its newest line of metrics.jsonl for each metric that is one number, and that of the best round.
         verdict: without the rows of the classes; None unless the study has `run.share_verdict`.
         provenance: None in a report of degan 0.2.0.
         has_failed: whether an error has ended the site. Its text stays there, because it may quote the data.

@@ -11,9 +11,9 @@ import torch
 
 import config
 from degan.data.base import ImageSource
+from degan.data.data_set import DataSet
 from degan.data.movielens import RatingSource
 from degan.errors import WeightsError
-from degan.data.data_set import DataSet
 from degan.metrics import task_evaluator
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import evaluator_of
@@ -36,7 +36,9 @@ def give(monkeypatch, source):
     """Every part of the data is this source; returns the list of the readings."""
     asked = []
     monkeypatch.setattr(source, "resized", lambda size: source)
-    monkeypatch.setattr(task_evaluator, "dataset", lambda data: asked.append(data.name) or DataSet(lambda part: source, "", ""))
+    monkeypatch.setattr(
+        task_evaluator, "dataset", lambda data: asked.append(data.name) or DataSet(lambda part: source, "", "")
+    )
     return asked
 
 

@@ -105,6 +105,50 @@ def test_the_model_sees_no_more_than_a_batch_also_when_the_cases_are_resampled(m
     assert auroc == pytest.approx(roc_auc_score(y[places], linear()(x[places]).detach())) and max(sizes) == 5
 
 
+class Leaving(nn.Sequential):
+    """Leaves a value behind in each pass, as the encoder of a VAE does."""
+
+    def forward(self, x):
+        self.penalty = x.square().mean()
+        return super().forward(x)
+
+
+def with_attribute(model, batch):
+    return model(batch[0]).mean() + model.penalty.sqrt()
+
+
+def with_hook(model, batch):
+    seen = []
+    with model[0].register_forward_hook(lambda layer, inputs, outputs: seen.append(inputs[0])):
+        model(batch[0])
+    return seen[0].std()
+
+
+def with_copy(model, batch):
+    pruned = copy.deepcopy(model)
+    pruned[0].weight.data[0, 0] = 0
+    return (model(batch[0]) - pruned(batch[0])).std()
+
+
+def with_other_weights(model, batch):
+    before = model(batch[0])
+    model[0].weight.data *= 2
+    after = model(batch[0])
+    model[0].weight.data /= 2
+    return (after - before).std()
+
+
+@pytest.mark.parametrize(
+    ("kind", "figure"),
+    [(Leaving, with_attribute), *((nn.Sequential, one) for one in (with_hook, with_copy, with_other_weights))],
+)
+def test_kept_outputs_never_stand_for_a_pass_that_would_differ(kind, figure):
+    test = table(300)
+    setup = task(lambda model, batch: {"loss": figure(model, batch)}, test, 64, lambda: kind(linear()))
+    with torch.no_grad():
+        assert values(setup)["loss"] == pytest.approx(float(figure(kind(linear()), test)), rel=1e-5)
+
+
 def test_a_function_of_outputs_gets_all_rows_once():
     sizes = []
     setup = task(lambda outputs, targets: sizes.append(len(targets)) or {"r2": r2_score(targets, outputs)}, table(50))

@@ -8,6 +8,7 @@ import pytest
 from rich.console import Console
 
 from degan.cli import evaluation
+from degan.metrics.metric import Metric
 from degan.reports import compare_data, compare_tables
 from degan.reports.run_page import parts_of, run_page
 from degan.storage.artifacts.image_grids import save_png
@@ -113,5 +114,5 @@ def test_the_status_knows_the_runs_loss(folder, capsys):
 
 
 def test_evaluate_has_the_word_of_a_distance(capsys):
-    evaluation._show("w0", 0, 1, [SimpleNamespace(name="fid64_classifier", value=1.0, weights_sha256=None)], False)
+    evaluation._show("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
     assert "fid64_classifier (classifier distance)" in capsys.readouterr().out

@@ -105,7 +105,10 @@ def test_the_row_of_each_worker(run):
 def test_the_best_value_stands_beside_the_last(tmp_path):
     metrics = [*METRICS, metric(20, 1, FID, 12.0), metric(30, 0, FID, 25.0)]
     text = text_of(write_run(tmp_path / "run", metrics=metrics))
-    assert "best at step 20, worse since" in text and "The worst worker has 50; the best was 12 at step 20." in text
+    assert (
+        "best at step 20, worse since" in text
+        and "The worst worker has 50; the best was 12 at step 20 (optimistic" in text
+    )
     assert "worker 0 40 90 → 30 25 (30)" in text and "worker 1 40 80 → 50 12 (20)" in text
 
 

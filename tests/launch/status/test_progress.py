@@ -78,7 +78,9 @@ def rates(row: Row) -> tuple[float | None, float | None]:
 
 def distances(row: Row) -> list[str]:
     """The first, the last and the best distance, and the floor."""
-    by_title = {column.title: column.show(row) for column in table.FINAL if column.needs == table.MEASURED + "fid_classifier"}
+    by_title = {
+        column.title: column.show(row) for column in table.FINAL if column.needs == table.MEASURED + "fid_classifier"
+    }
     return [by_title[title] for title in ("first", "classifier distance", "best", "floor")]
 
 
