@@ -1,0 +1,111 @@
+"""Metrics of the whole part, the validation part, and the best round."""
+
+from tests.mutants.mutant import Mutant
+
+WHOLE, EVALUATOR = "degan/metrics/whole_part.py", "degan/metrics/task_evaluator.py"
+CHOICE, VALIDATION = "degan/storage/runs/choice.py", "degan/data/validation.py"
+
+W = "tests/degan/metrics/test_whole_part.py::test_"
+B = "tests/degan/test_best_round.py::test_"
+V = "tests/degan/data/test_validation.py::test_"
+ALL_CASES = f"{W}a_metric_is_that_of_all_cases_whatever_the_batches_and_the_order"
+NAN = f"{W}a_case_whose_value_is_nan_is_left_out_and_counted"
+UNCHANGED = f"{W}user_code_changes_no_weight_no_buffer_and_no_random_stream"
+COMMON = f"{B}all_workers_keep_the_round_that_is_best_on_all_validation_cases"
+ABSENT = f"{B}a_round_does_not_win_because_a_hard_site_is_absent"
+
+MUTANTS = (
+    Mutant(
+        "batches of one case pass for a mean over cases",
+        WHOLE,
+        "if self._holds_for_pairs(key, values, stream)}",
+        "if len(values)}",
+        ALL_CASES,
+    ),
+    Mutant(
+        "a set that fits gives a mean of batches",
+        WHOLE,
+        "else self._whole_or_why(stream)",
+        "else (None, TOO_LARGE)",
+        ALL_CASES,
+    ),
+    Mutant(
+        "a case with NaN counts as zero",
+        "degan/metrics/rows.py",
+        "kept = values[~np.isnan(values)]",
+        "kept = np.nan_to_num(values)",
+        NAN,
+    ),
+    Mutant("cases with NaN are not counted", EVALUATOR, 'details["left_out"] = statistic.left_out', "pass", NAN),
+    Mutant(
+        "a mean of batches is not marked",
+        EVALUATOR,
+        'details["mean_of_batches"] = True',
+        "pass",
+        f"{W}a_set_that_does_not_fit_gives_a_mean_of_batches_and_says_so",
+    ),
+    Mutant(
+        "a metric object remembers the evaluation before",
+        "degan/metrics/custom.py",
+        "            metric.reset()\n",
+        "            pass\n",
+        f"{W}the_objects_of_other_libraries_work_as_they_are",
+    ),
+    Mutant(
+        "a resample runs the model on all cases at once",
+        "degan/metrics/passes.py",
+        "            self.calls.append(call)\n",
+        "            pass\n",
+        f"{W}the_model_sees_no_more_than_a_batch_also_when_the_cases_are_resampled",
+    ),
+    Mutant(
+        "a metric draws from numpy's stream of the training",
+        EVALUATOR,
+        "            stack.enter_context(libraries_seeded(seed))\n",
+        "",
+        UNCHANGED,
+    ),
+    Mutant(
+        "the validation figure is of the test cases",
+        EVALUATOR,
+        "cases = self.valid if cases is None else cases",
+        "cases = self.valid and self.test if cases is None else cases",
+        COMMON,
+    ),
+    Mutant(
+        "the best round counts each site alike",
+        "degan/worker/best_round.py",
+        "metric.value, sum(self._setup.found.valid))",
+        "metric.value, 1)",
+        COMMON,
+    ),
+    Mutant(
+        "a round wins because a hard site is absent",
+        CHOICE,
+        "[one for one in some if one.worker in common]",
+        "some",
+        ABSENT,
+    ),
+    Mutant("the patience lasts one round longer", CHOICE, "stale >= patience", "stale > patience", ABSENT),
+    Mutant(
+        "the validation part is held out by image",
+        VALIDATION,
+        "range(len(train)) if train.groups is None or train.people is not None else train.groups.tolist()",
+        "range(len(train))",
+        f"{V}a_share_is_held_out_by_patient_and_the_test_part_stays",
+    ),
+    Mutant(
+        "the validation part is also trained on",
+        VALIDATION,
+        "rest = train.subset(np.flatnonzero(~is_valid))",
+        "rest = train",
+        f"{V}a_share_is_held_out_by_patient_and_the_test_part_stays",
+    ),
+    Mutant(
+        "a warm start validates on what it was trained on",
+        VALIDATION,
+        "history.of_run(data) or history.of_ancestor(data)",
+        "history.of_run(data)",
+        f"{V}a_warm_start_validates_on_nothing_that_was_trained_on",
+    ),
+)
