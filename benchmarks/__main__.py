@@ -26,6 +26,8 @@ NAMES = (
     "pool",
     "peers",
     "plain_loop",
+    "evaluation_cost",
+    "heart",
 )
 
 

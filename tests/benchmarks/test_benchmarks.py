@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, one_shot_quality, peers, together
+from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, peers, together
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -71,3 +71,19 @@ def test_the_tables_of_the_modes_are_those_of_their_runs():
     ]
     for data, page in (("blood", "docs/together.md"), ("cifar10", "benchmarks/README.md")):
         assert together.table(results, data) in (ROOT / page).read_text(encoding="utf-8")
+
+
+def test_the_heart_table_is_that_of_its_runs_and_a_wrong_figure_fails(tmp_path):
+    stored, table, wrong = ROOT / "benchmarks" / "results" / "heart.jsonl", tmp_path / "table.md", tmp_path / "wrong"
+    assert heart.main(["--results", str(stored), "--table-only", "--markdown", str(table)]) == 0
+    assert table.read_text().partition("\n\n")[0] in (ROOT / "benchmarks" / "README.md").read_text(encoding="utf-8")
+
+    runs = [json.loads(line) for line in stored.read_text().splitlines()]
+    runs[-1]["degan"]["va"]["f1"] += 1e-4
+    wrong.write_text("\n".join(map(json.dumps, runs)))
+    assert heart.main(["--results", str(wrong), "--table-only"]) == 1
+
+
+def test_the_heart_table_is_skipped_without_its_data(tmp_path, capsys):
+    assert heart.main(["--data", str(tmp_path)]) == 0
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["skipped"]

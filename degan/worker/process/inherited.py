@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import random
+from itertools import starmap
 from typing import Any
 
 import numpy as np
@@ -18,5 +19,8 @@ def generators() -> list[Any]:
 
     kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
     # The collector itself does not know those of torch, only the objects that have them.
-    held = {id(one): one for one in gc.get_referents(*gc.get_objects()) if issubclass(type(one), kinds)}
+    # `starmap` runs both calls without a switch of threads. Another thread fails with a SystemError if it finishes a
+    # tuple while the list of all objects refers to that.
+    (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
+    held = {id(one): one for one in referents if issubclass(type(one), kinds)}
     return [one for one in held.values() if one is not torch.default_generator]
