@@ -58,7 +58,8 @@ MUTANTS = (
         "the last picture is drawn before the rest is exchanged",
         "degan/worker/loop.py",
         "        mode.finish()\n        self._give_result(step)\n",
-        "        monitor.show(step)\n        monitor.show = lambda step: None\n        mode.finish()\n        self._give_result(step)\n",
+        "        monitor.show(step)\n        monitor.show = lambda step: None\n"
+        "        mode.finish()\n        self._give_result(step)\n",
         LOOP + "test_the_files_of_a_run_and_what_they_show",
     ),
     Mutant(

@@ -412,8 +412,8 @@ KINDS = (
     ),
     Kind(
         ("report",),
-        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, each metric that is "
-        "one number at the last and the best step, digests of its settings, class names and weights, and whether an "
+        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, each metric that "
+        "is one number at the last and the best step, digests of its settings, class names and weights, and whether an "
         "error has ended it (not its text)",
         "a study",
         _is_site,
