@@ -6,6 +6,7 @@ The data's classes are matched with the model's by name.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ import numpy as np
 from degan.data import history
 from degan.data.sources import dataset
 from degan.errors import UsageError
-from degan.settings.schema.data import OF_SITES, RunData
+from degan.settings.schema.data import NONE, OF_SITES, RunData
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.folder import DATA, worker_folders
@@ -35,8 +36,8 @@ class Chosen(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def choose(run: Path, settings: Experiment, saved: Saved, part: str | None) -> Chosen:
-    """The data for one model; `part` is that of `--part`. Raises UsageError: it cannot be read, or does not fit."""
+def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, overrides: Sequence[str]) -> Chosen:
+    """The data for one model, with `--part` and `--set`. Raises UsageError: it cannot be read, or does not fit."""
     if settings.data.name not in OF_SITES:
         if part == "all":
             raise UsageError(f"--part all: is for a folder or a custom dataset, not {settings.data.name}; leave it out")
@@ -54,9 +55,11 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None) -> C
         return Chosen(settings if found.digest == saved.data_digest else _with_classes(settings, saved))
 
     external = _with_classes(settings, saved, external=True)
+    if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):
+        # That the run's own files name no patients says nothing about these.
+        external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
     whole = dataset(external.data)
-    notes = whole.record(settings.data.name).warnings
-    notes = tuple(note for note in notes if note.startswith(("labels that", "data.label_map")))
+    notes = tuple(whole.warnings)
     trained = [one.trained for one in map(history.of_home, homes) if one is not None]
     if whole.history is None or not trained:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):

@@ -94,7 +94,7 @@ class _Bench:
     """The data of one root, and the evaluator of models on it. Raises UsageError: the data cannot be used."""
 
     def __init__(self, run: Path, settings: degan.settings.Experiment, saved: Saved, arguments: argparse.Namespace):
-        settings, is_unseen, notes = evaluated_data.choose(run, settings, saved, arguments.part)
+        settings, is_unseen, notes = evaluated_data.choose(run, settings, saved, arguments.part, arguments.set)
         if settings.data.is_external and settings.classifier is not None and arguments.samples is None:
             settings = msgspec.structs.replace(
                 settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
@@ -112,7 +112,8 @@ class _Bench:
             line = f"measured on {_counted(cases)}: all parts of {settings.data.folder or 'your dataset'}"
             print(line, file=sys.stderr if arguments.json else sys.stdout)
         elif self._cases is not None:
-            _warn(f"measured on {_counted(self._cases)}: the {arguments.part or 'test'} part")
+            where = f" of {settings.data.folder}" if settings.data.site_roots else ""
+            _warn(f"measured on {_counted(self._cases)}: the {arguments.part or 'test'} part{where}")
 
     def _cases_of(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
         cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
@@ -362,6 +363,8 @@ def _value(metric: Metric) -> str:
 def _basis(metric: Metric) -> str:
     if metric.details.get("mean_of_batches"):
         return "a mean of batches"
+    if metric.name == "auroc" and isinstance(metric.value, float) and np.isnan(metric.value):
+        return "undefined: it needs cases of two classes, and finite scores"
     return f"{many(metric.details['left_out'], 'case')} with NaN left out" if "left_out" in metric.details else ""
 
 

@@ -26,6 +26,7 @@ from degan.utils.paths import expand
 FILE = "samples.json"
 _SUMMARY = "data.json"
 _SHARDS = "shards.json"
+_SITES = "sites.json"
 
 
 class Rules(enum.IntEnum):
@@ -152,6 +153,8 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
         return None
     run = _run_of(Path(data.history))
     workers = "w[0-9]*" if run == Path(data.history) else Path(data.history).name
+    if (run / _SITES).exists():  # The organiser of a study has a model, and has read no data.
+        return None
     if any(run.glob(f"{workers}/{_SUMMARY}")) or not any(run.glob(f"{workers}/checkpoints/[0-9]*")):
         return None
     try:

@@ -59,11 +59,12 @@ def assessment_of(run: Run) -> Assessment:
     for symptom in symptoms.of_run(run, run.experiment):
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     name = facts.principal(run) or ""
-    return of_curve(name, facts.curve(run, name))
+    points = facts.curve(run, name)
+    return of_curve(name, points, facts.best(run, name) if run.best_steps else None)
 
 
-def of_curve(name: str, points: Sequence[Point]) -> Assessment:
-    """The course of the metric `name`, whose points are by rising step."""
+def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None) -> Assessment:
+    """The course of the metric `name`, whose points are by rising step; `chosen` is the best on validation data."""
     if not points:
         return Assessment("quality not measured", "plain")
     last = points[-1]
@@ -72,6 +73,11 @@ def of_curve(name: str, points: Sequence[Point]) -> Assessment:
     finite = [point for point in points if math.isfinite(point.value)]
     if len(finite) < 2:
         return Assessment("quality measured only once", "plain")
+
+    if chosen is not None and chosen.step != last.step:
+        return Assessment(f"best on validation data at step {count(chosen.step)}", "plain")
+    if chosen is not None:
+        return IMPROVING
 
     best = best_of(name, finite)
     margin = abs(best.value) * (ALIKE_DISTANCES if metrics.is_distance(name) else ALIKE)

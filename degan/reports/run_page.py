@@ -106,6 +106,9 @@ def subtitle(run: Run) -> str:
     name = str(network.__struct_config__.tag) if network else ""
     if experiment.model is not None:
         loss = str(experiment.loss)
+    elif name in ("own", "task"):
+        # Custom code may have its own loss.
+        loss = ""
     else:
         loss = "mean square error" if name == "matrix_factorisation" else "cross entropy"
     return dotted(run.mode, name, experiment.data.name, loss, size, f"seed {experiment.seed}")

@@ -149,6 +149,14 @@ def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
     return found.provenance if found else None
 
 
+def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
+    """The seats that have finished this experiment before the seats or another free setting changed."""
+    found = provenance.read_marks(settings, bus.finished()).values()
+    experiment, seats = provenance.experiment_of(settings), provenance.seats_of(settings)
+    earlier = {one.seat for one in _provenances(one for one in found if not one.fits) if one.experiment == experiment}
+    return [seat for seat in seats if seat in earlier]
+
+
 def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
     """What the finished workers say about the model of a board; it has the model's step too."""
     return provenance.agreed_model(_provenances(_seated(settings, _fitting(bus, settings)).values()), board)
@@ -171,7 +179,7 @@ def mark(
 def mark_taken(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
     """As `mark`, after `take`. An earlier mark for the same weights stays: it may lead to the model."""
     before = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
-    if before is None or before.models and models and before.models != models:
+    if before is None or before.models and models and before.models.get(BOARD) != models.get(BOARD):
         mark(bus, settings, facts, models, is_taken=True)
 
 

@@ -359,10 +359,28 @@ class Loop:
         ):
             # The leader of the study reads only what this version has left.
             self._post_result(steps, {}, is_needed=True, is_taken=True)
+        is_site = self._settings.security.study is not None
         if taken is None:
+            if (
+                is_site
+                and not self._resume_from
+                and (seats := final_model.finished_with_other_terms(bus, self._settings))
+            ):
+                self._log(
+                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets their "
+                    "model when one of them repeats its command with a new invitation"
+                )
             return None
 
-        self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
+        mine = final_model.own_provenance(bus, self._settings) if is_site and not self._resume_from else None
+        if mine is not None and not mine.is_taken:
+            self._log(
+                "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
+                "model and the organiser's table remain those of that training, which may have used today's test "
+                "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
+            )
+        else:
+            self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
         if taken.alone_steps:
             unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
             self._log(f"worker {taken.giver} has trained {taken.alone_steps} of the {steps} {unit} alone")

@@ -44,6 +44,10 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
         report = _failure(run / f"w{setup.worker}", settings.run.log_every)
         models = {}
     else:
+        record = attendance.read(run / f"w{setup.worker}", settings.run.log_every)
+        if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
+            # This seat has trained in another folder, and that report describes the model.
+            return
         report = _report(setup, run, step)
         # The figures are those of the weights at hand, whatever the mark says.
         has_model = marked is not None and final_model.BOARD in marked.models
@@ -65,7 +69,7 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
     settings, home = setup.settings, run / f"w{setup.worker}"
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have lines of steps that it has not reached again.
-    reached = [line for line in lines if (number(line.get("step")) or 0) <= step]
+    reached = [line for line in lines if line.get("worker") == setup.worker and (number(line.get("step")) or 0) <= step]
     figures = [line for line in reached if number(line.get("value")) is not None]
     record = choice.read(home)
     at_best = [line for line in figures if record and line.get("step") == record.choice.best != step]

@@ -57,6 +57,9 @@ def folder(data: Data) -> DataSet:
         )
 
     before = history.of_run(data)
+    if data.is_external:
+        # The history gives the scale of the values; its rules for folders and lists are those of the run's own data.
+        return _read(root, data, before, Rules.CURRENT)
     if before is None and (stored := history.first_release(data)):
         before = _recovered(root, data, *stored)
     elif before is None and (classes := history.unrecorded_classes(data)):

@@ -13,6 +13,7 @@ from PIL import Image
 
 import degan
 from degan.cli import evaluate
+from degan.data import history
 from degan.storage.runs import verdict
 from tests.degan.reports.reading import text_of
 from tests.support.pictures import save
@@ -73,6 +74,20 @@ def test_all_images_of_another_hospital_are_measured_by_their_class_names(run, p
     assert evaluate.main([str(run.folder), "--set", f"data.root={root}"]) == 0
     text = capsys.readouterr().out
     assert f"{len(files)} cases of {len(files) // 2} patients" in text and f"({12 * len(parts)}), rare " in text
+
+
+@pytest.mark.parametrize("is_of_organiser", [False, True])
+def test_the_patients_of_another_hospital_are_read_from_its_list(is_of_organiser, tmp_path, capsys):
+    run = trained(tmp_path / "run", str(images(tmp_path / "home", 10)), data={"group_by": "none"})
+    if is_of_organiser:
+        for name in ("data.json", history.FILE):
+            (run.folder / "w0" / name).unlink()
+        (run.folder / "sites.json").write_text("{}")
+    root = images(tmp_path / "outside", 4)
+    rows = [f"{file.relative_to(root)},p{number % 5}" for number, file in enumerate(sorted(root.rglob("*.png")))]
+    (root / "patients.csv").write_text("\n".join(["file_name,patient_id", *rows]))
+    found = measured(run, capsys, "--set", f"data.root={root}")["accuracy"]
+    assert (found["cases"], found["patients"]) == (12, 5)
 
 
 def test_the_runs_own_data_is_measured_on_its_test_part_wherever_it_is(run, tmp_path, capsys):

@@ -46,7 +46,8 @@ class Incarnations:
     def build_setup(self, settings: config.Experiment, number: int, origin: Origin) -> Any:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
-        told = {"facts": "facts", "peer_info": "peer_info", "found": SimpleNamespace(lines=list), "evaluator": None}
+        found = SimpleNamespace(lines=list, train=(9,), test=(2,))
+        told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None}
         return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=[0] * 9, **told)
 
     def build_mode(self, context) -> Any:

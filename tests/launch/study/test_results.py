@@ -10,11 +10,13 @@ import pytest
 import degan.settings
 from degan.runtime import final_model
 from degan.runtime.connect import fingerprint
-from degan.storage.runs import provenance, sites
+from degan.storage.runs import attendance, provenance, sites
+from degan.storage.runs.journal import Journal
+from degan.worker import site_report
 from launch.status import remote
 from peers.bus.redis.visitor import Sight
 from peers.types import Lease
-from tests.support.studies import PLAIN, STEPS, Site, Study, named_by
+from tests.support.studies import PLAIN, STEPS, Site, Study, figure, named_by
 
 FOUR = ["berlin", "hamburg", "oslo", "paris"]
 
@@ -96,6 +98,9 @@ def test_a_new_seat_does_not_let_one_site_replace_the_model(study):
     for site in invited(study)[:3]:
         site.finish(7)
     study.seats = [*FOUR, "lyon"]
+    lyon = Site(study, "lyon")
+    with lyon.bus() as bus:
+        assert final_model.finished_with_other_terms(bus, lyon.settings) == FOUR[:3]
     Site(study, "berlin").finish(7, weights=0)
     assert (study.report(), study.model(), states(study)[:3]) == (0, 7, ["other model", "finished", "finished"])
 
@@ -163,6 +168,32 @@ def test_a_live_site_counts_for_the_experiment_that_it_trains(study):
         return one["state"], one["metrics"]
 
     assert seen(news["incarnation"]) == ("other settings", {}) and seen("later") == ("training", {})
+
+
+def test_sites_that_share_a_run_folder_report_their_own_figures(study, tmp_path):
+    berlin, hamburg, *_ = invited(study)
+    for site in (berlin, hamburg):
+        site.finish(1)
+        journal = Journal(tmp_path / "shared", site.worker, print)
+        journal.folder.mkdir(parents=True)
+        journal.metric(STEPS, STEPS, "accuracy", figure(site.name, 2), 0.0)
+    with berlin.bus() as bus:
+        berlin.hold(1)
+        site_report.send(bus, berlin.setup, tmp_path / "shared", STEPS)
+    assert figures(study) == [("berlin", 2), ("hamburg", 1)]
+
+
+def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report(study, tmp_path):
+    berlin, hamburg, *_ = invited(study)
+    for site in (berlin, hamburg):
+        site.finish(1)
+    journal = Journal(tmp_path / "second", berlin.worker, print)
+    journal.folder.mkdir(parents=True)
+    journal.metric(STEPS, STEPS, "accuracy", figure("berlin", 2), 0.0)
+    attendance.Attendance(giver=0).write(journal.folder)
+    with berlin.bus() as bus:
+        site_report.send(bus, berlin.setup, tmp_path / "second", STEPS)
+    assert figures(study) == [("berlin", 1), ("hamburg", 1)]
 
 
 def test_a_repeated_command_leaves_no_further_copy(study):
