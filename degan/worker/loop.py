@@ -359,20 +359,16 @@ class Loop:
         ):
             # The leader of the study reads only what this version has left.
             self._post_result(steps, {}, is_needed=True, is_taken=True)
-        is_site = self._settings.security.study is not None
+        is_new_site = self._settings.security.study is not None and not self._resume_from
         if taken is None:
-            if (
-                is_site
-                and not self._resume_from
-                and (seats := final_model.finished_with_other_terms(bus, self._settings))
-            ):
+            if is_new_site and (seats := final_model.finished_with_other_terms(bus, self._settings)):
                 self._log(
-                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets their "
+                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
                     "model when one of them repeats its command with a new invitation"
                 )
             return None
 
-        mine = final_model.own_provenance(bus, self._settings) if is_site and not self._resume_from else None
+        mine = final_model.own_provenance(bus, self._settings) if is_new_site else None
         if mine is not None and not mine.is_taken:
             self._log(
                 "warning: this site has completed the study before, in another folder. Nothing is trained now: the "

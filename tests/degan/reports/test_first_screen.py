@@ -44,7 +44,7 @@ def test_the_assessment_of_a_curve(name, values, assessment):
 
 
 def test_the_best_step_is_that_of_the_validation_data():
-    points = [Point(step, 0, 0.0, value) for step, value in enumerate([0.5, 0.9, 0.7, 0.6], 1)]
+    points = [Point(step, None, None, None, value) for step, value in enumerate([0.5, 0.9, 0.7, 0.6], 1)]
     assert of_curve("accuracy", points, points[2]).text == "best on validation data at step 3"
     assert of_curve("accuracy", points, points[3]).text == "still improving"
 

@@ -180,7 +180,7 @@ def test_sites_that_share_a_run_folder_report_their_own_figures(study, tmp_path)
     with berlin.bus() as bus:
         berlin.hold(1)
         site_report.send(bus, berlin.setup, tmp_path / "shared", STEPS)
-    assert figures(study) == [("berlin", 2), ("hamburg", 1)]
+    assert study.report() == 0 and figures(study) == [("berlin", 2), ("hamburg", 1)]
 
 
 def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report(study, tmp_path):
@@ -193,7 +193,7 @@ def test_a_finished_seat_that_takes_the_model_into_a_new_folder_keeps_its_report
     attendance.Attendance(giver=0).write(journal.folder)
     with berlin.bus() as bus:
         site_report.send(bus, berlin.setup, tmp_path / "second", STEPS)
-    assert figures(study) == [("berlin", 1), ("hamburg", 1)]
+    assert study.report() == 0 and figures(study) == [("berlin", 1), ("hamburg", 1)]
 
 
 def test_a_repeated_command_leaves_no_further_copy(study):
