@@ -56,6 +56,7 @@ def run(tmp_path_factory):
 
 
 def measured(run, capsys, *words):
+    capsys.readouterr()
     assert evaluate.main([str(run.folder), "--json", *words]) == 0
     return {line["metric"]: line for line in map(json.loads, capsys.readouterr().out.splitlines())}
 
