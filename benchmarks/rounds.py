@@ -79,6 +79,9 @@ class Still:
     def state(self, names=None):
         return {name: self._values for name in (self.sizes if names is None else names)}, {}
 
+    def view(self, name: str) -> np.ndarray:
+        return self._values
+
     def load(self, vectors, counters) -> None:
         pass
 
