@@ -242,7 +242,9 @@ def failure(doing: str, code: int | None, lines: list[str], fix: str = "") -> Us
         fix: what a person can do where the child does not tell.
     """
     if code == FIX and lines:
-        return UsageError(lines[-1].removeprefix("degan: "))
+        # An error of custom code has its traceback below the line.
+        first = max((number for number, line in enumerate(lines) if line.startswith("degan: ")), default=-1)
+        return UsageError("\n".join(lines[first:]).removeprefix("degan: "))
     head = "; ".join(filter(None, [f"{doing} failed ({how_it_ended(code)})", fix, "its last lines:"]))
     return UsageError("\n  ".join([head, *lines[-TAIL_LINES:]]))
 

@@ -60,18 +60,20 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
         external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
     whole = dataset(external.data)
     notes = tuple(whole.warnings)
-    trained = [one.trained for one in map(history.of_home, homes) if one is not None]
-    if whole.history is None or not trained:
+    histories = [one for one in map(history.of_home, homes) if one is not None]
+    if whole.history is None or not histories:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
             return Chosen(_with_classes(settings, saved))
         unknown = "the run has no record of its training samples; if it has trained on these, add --part test"
         return Chosen(external, None, (*notes, unknown))
 
+    seen_before = set().union(*(one.trained for one in histories))
     contents = whole.history.training_contents(len(whole.read("train")))
-    if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in trained):
+    own = [{entry.content for entry in one.entries} & one.trained for one in histories]
+    if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in own):
         # The run's own data, which has grown or changed.
         return Chosen(_with_classes(settings, saved))
-    is_unseen = ~np.isin(contents, list(set().union(*trained)))
+    is_unseen = ~np.isin(whole.history.known_as(contents, seen_before), list(seen_before))
     if not is_unseen.any():
         raise UsageError(f"data.root: the run has trained on all {len(contents):,} samples here; name other data")
     seen = [f"{(~is_unseen).sum():,} samples are left out, because the run has trained on them"] * (not is_unseen.all())
@@ -82,8 +84,9 @@ def _with_classes(settings: Experiment, saved: Saved, external: bool = False) ->
     """The settings that read the data into the model's classes and channels."""
     values = msgspec.structs.asdict(settings.data)
     values["external"] = external
-    if saved.class_names and saved.sample_shape:
+    is_of_site = saved.settings.data.name in OF_SITES
+    if is_of_site and saved.class_names and saved.sample_shape:
         values["classes"] = saved.class_names
-    if settings.data.name == "folder" and saved.sample_shape[:1] in ((1,), (3,)):
+    if is_of_site and settings.data.name == "folder" and saved.sample_shape[:1] in ((1,), (3,)):
         values["channels"] = saved.sample_shape[0]
     return msgspec.structs.replace(settings, data=RunData(**values))

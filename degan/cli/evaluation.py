@@ -111,7 +111,7 @@ class _Bench:
             cases = self._cases or Cases(source := load(settings.data, 4, "train"), np.arange(len(source)))
             line = f"measured on {_counted(cases)}: all parts of {settings.data.folder or 'your dataset'}"
             print(line, file=sys.stderr if arguments.json else sys.stdout)
-        elif self._cases is not None:
+        elif self._cases is not None and not arguments.json:
             where = f" of {settings.data.folder}" if settings.data.site_roots else ""
             _warn(f"measured on {_counted(self._cases)}: the {arguments.part or 'test'} part{where}")
 

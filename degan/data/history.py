@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,6 +66,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         removed: samples that the run has had before; if they return, they keep their part.
         reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
         validation: the contents of the training entries that `data.validation` holds out.
+        pixels: by content, the digest of the pixels alone, which a copy in another file has too.
     """
 
     digests: tuple[str, ...]
@@ -79,6 +80,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     validation: list[str] = []
     version: Rules = Rules.GUESSED
     inherited: list[str] = []
+    pixels: dict[str, str] = {}
 
     @property
     def rules(self) -> Rules:
@@ -87,9 +89,14 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def trained(self) -> set[str]:
-        """The contents of all samples that the run's weights have trained on, in earlier runs too."""
+        """The contents and pixels of all samples that the run's weights have trained on, in earlier runs too."""
         own = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
-        return (own - set(self.validation)).union(self.inherited)
+        own -= set(self.validation)
+        return own.union(self.inherited, (self.pixels[content] for content in own if content in self.pixels))
+
+    def known_as(self, contents: Sequence[str], known: Collection[str]) -> list[str]:
+        """These contents of its samples, but the pixels of a sample that is `known` only by them."""
+        return [self.pixels[one] if one not in known and self.pixels.get(one) in known else one for one in contents]
 
     def training_contents(self, count: int) -> list[str]:
         """The digest of each of the `count` samples of the training part; the slices of an archive share one."""
@@ -198,6 +205,7 @@ def continued(before: History | None, now: History, matches: Matches) -> tuple[H
     """
     if before is None:
         return now, ""
+    now = msgspec.structs.replace(now, pixels=before.pixels | now.pixels)
     if before.digests[-1] == now.digests[-1] and before.classes == now.classes:
         return msgspec.structs.replace(now, digests=before.digests, removed=before.removed), ""
 

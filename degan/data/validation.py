@@ -31,9 +31,8 @@ def with_part(whole: DataSet, data: Data) -> DataSet:
     groups = _groups(train)
     if whole.history is not None and can_have_copies(contents):
         groups = overlap.joined(groups, contents, () if train.groups is None else set(groups))
-    is_valid = np.array(
-        hold_out(train.labels.tolist(), groups, _earlier_parts(earlier, contents), share=data.validation)
-    )
+    known = whole.history.known_as(contents, earlier.trained) if whole.history and earlier else contents
+    is_valid = np.array(hold_out(train.labels.tolist(), groups, _earlier_parts(earlier, known), share=data.validation))
     if not is_valid.any():
         cause = "the earlier run has trained on all samples" if earlier else "no class has a second patient"
         warning = f"data.validation: nothing can be held out, because {cause}; this worker has no validation data"

@@ -36,6 +36,7 @@ _USUAL_MEMORY_BYTES = 8 * 2**30
 # A function of (model, batch) on so few cases is tried on each; on more, one call on all is quicker.
 _FEW_CASES = 256
 _RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
+_SHUFFLED_BATCHES = 32
 _TOLERANCE = 1e-4
 
 UNEQUAL = "the cases differ in size, and do not form one batch"
@@ -109,6 +110,8 @@ class _Measurement:
             stream = self._stream()
             means = {key: np.concatenate(values) for key, values in stream.values.items()}
             means = {key: values for key, values in means.items() if self._holds_for_pairs(key, values, stream)}
+            for key in self._fail_when_shuffled({key: means[key] for key in means.keys() - stream.are_explicit}):
+                del means[key]
         found: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
         # The same value for every case may be a function's answer to too few cases, such as an AUROC of 0.5.
         are_sure = {key for key in means if key in stream.are_explicit or not _is_constant(means[key])}
@@ -248,6 +251,25 @@ class _Measurement:
                 return False
         return True
 
+    def _fail_when_shuffled(self, means: Values) -> set[str]:
+        """The keys that are no mean over the cases of shuffled batches.
+
+        A recall is such a mean in every batch of one class, as a part that is sorted by class has them.
+        """
+        failed: set[str] = set()
+        order = np.random.default_rng(0).permutation(len(self._cases))
+        for places in np.array_split(order, max(1, len(order) // max(2, self._batch_size)))[:_SHUFFLED_BATCHES]:
+            if self._is_random or len(failed) == len(means):
+                break
+            items = self._function.items(self._cases.numbers[places[: max(2, self._batch_size)]])
+            if len(set(map(_shapes, items))) > 1:
+                continue
+            with contextlib.suppress(UsageError, UnequalError):
+                found = self._function.values(self._function.run(items)(), len(items))
+                of_cases = {key: values[places[: len(items)]] for key, values in means.items()}
+                failed |= {key for key in means if not _is_mean(mean_of(found[key].reshape(-1)), of_cases[key])}
+        return failed
+
 
 class _Resampled:
     """The function on any cases of a pass."""
@@ -285,6 +307,10 @@ def _is_mean(value: float, of_cases: np.ndarray) -> bool:
 def _is_same(per_case: Statistic | None, whole: Statistic, is_sure: bool) -> bool:
     """Whether the values of the cases stand for the whole part; they can be left out and compared one by one."""
     return isinstance(per_case, PerCase) and (is_sure or _is_mean(whole.value, per_case.values))
+
+
+def _shapes(item: Any) -> tuple[tuple[int, ...], ...]:
+    return tuple(tuple(getattr(leaf, "shape", ())) for leaf in tree_flatten(item)[0])
 
 
 def _cropped(items: Sequence[Any]) -> list[Any]:

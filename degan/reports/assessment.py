@@ -40,6 +40,7 @@ def status_of(run: Run, now: State) -> Status:
         time = f"about {duration(now.left_s)} left"
     else:
         time = f"{duration(trained_s) if trained_s > 10 else seconds(trained_s)} training time" if trained_s else ""
+    is_early = now.name == "finished" and run.experiment is not None and (now.steps or 0) < run.experiment.run.steps
     assessment = assessment_of(run)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")
@@ -47,7 +48,9 @@ def status_of(run: Run, now: State) -> Status:
         name=now.name,
         why=now.why,
         share=1.0 if now.name == "finished" else min(1.0, step / now.steps) if now.steps else None,
-        steps=f"{count(step)} of {count(now.steps or 0)} steps" if is_short else many(step, "step"),
+        steps=f"{count(step)} of {count(now.steps or 0)} steps"
+        if is_short
+        else many(step, "step") + " (ended early)" * is_early,
         time=time,
         assessment=assessment.text,
         tone=assessment.tone,

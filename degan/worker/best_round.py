@@ -93,6 +93,8 @@ class BestRound:
             self.choice = self._board.judge(step, before, figure)
         elif metric is not None:
             self.choice = before.after(step, [figure] if figure else [], self._settings.run.patience)
+        if before.is_outdated(self.choice.figures):
+            self._log(f"warning: the validation data has changed, so the best step is chosen anew from step {step:,}")
         if self.choice.step:
             self._write()
 

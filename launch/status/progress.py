@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from degan.settings import Experiment
+from degan.storage.runs import choice
 from degan.storage.runs.events import Activities
 from degan.storage.runs.feed import Feed
 from degan.storage.runs.folder import METRICS
@@ -36,7 +37,8 @@ class Worker(Protocol):
 class Row:
     """One worker's row of every table: its own record, and all records for the values of the run.
 
-    `stage` is what a worker does instead of training steps. `settings` are the run's, if known.
+    `stage` is what a worker does instead of training steps. `settings` are the run's, if known. `ended` is
+    the step at which `run.patience` has ended it.
     """
 
     record: Record
@@ -45,6 +47,7 @@ class Row:
     state: str = "starting"
     stage: str = ""
     settings: Experiment | None = None
+    ended: int | None = None
 
     @property
     def worker(self) -> int:
@@ -93,6 +96,9 @@ class Board:
         for worker, row, activity in zip(self._workers, self.rows, self._activities, strict=True):
             row.record = self.records.workers[worker.number]
             row.state = worker.state(seen=worker.stats.beginnings > 0)
+            if row.state == "finished" and row.settings is not None and row.settings.run.patience:
+                record = choice.read(worker.stats.path.parent)
+                row.ended = record.choice.ended if record else None
             activity.update()
             row.stage = worker.stage() if row.state == "starting" else _stage_of(row, activity)
 

@@ -76,7 +76,7 @@ def known(value: float | None, text: Callable[[float], str]) -> str:
 
 def _step(row: Row) -> str:
     # A worker that has taken the final model after an absence has no record of the last step.
-    step = row.total if row.state == "finished" else row.record.step or 0
+    step = row.ended or row.total if row.state == "finished" else row.record.step or 0
     return f"{step}/{row.total}"
 
 

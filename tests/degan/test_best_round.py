@@ -95,6 +95,7 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
         assert [(level(run, worker, best=True), level(run, worker)) for worker in range(2)] == [(3, 5)] * 2
         now = state.of_run(read_run(run.folder))
         assert (now.name, now.step, now.steps) == ("finished", 5, 5)
+    assert "5 steps (ended early)" in text_of(run.folder)
     found = verdict.read(run.folder / "w1")
     if mode["name"] != "local":
         # Alone it would be as far off after 5 batches, but it is taken after 3.
@@ -126,6 +127,12 @@ def test_a_round_does_not_win_because_a_hard_site_is_absent():
     assert (second.best, second.stale, second.ended) == (1, 1, None)
     assert second.after(3, [], patience=2).ended == 3
     assert second.after(3, [Figure(0, 0.91, 10), Figure(2, 0.1, 99)], patience=2).best == 3
+
+
+def test_figures_of_other_validation_cases_are_not_compared():
+    first = Choice(metric="dice").after(1, [Figure(0, 0.9, 10), Figure(1, 0.9, 30)], patience=1)
+    second = first.after(2, [Figure(0, 0.9, 10), Figure(1, 0.4, 180)], patience=1)
+    assert (second.best, second.ended) == (2, None)
 
 
 @pytest.mark.parametrize(

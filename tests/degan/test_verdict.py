@@ -88,7 +88,7 @@ def test_alone_is_the_local_mode_on_as_many_batches(tmp_path):
     mode = {"name": "federated", "local_steps": 3, "fraction": 0.5}
     degan.train({**common, "mode": mode, "run": {"steps": 15, "baseline": True}}, out=tmp_path / "run", **words)
     found = [verdict.read(tmp_path / "run" / f"w{worker}") for worker in (0, 1)]
-    assert found[0].batches + found[1].batches == 45
+    assert found[0].batches == found[1].batches == 45, "as long as a worker that is in every round"
 
     local = {**common, "mode": {"name": "local"}, "run": {"steps": found[1].batches, "baseline": True}}
     degan.train(local, out=tmp_path / "local", **words)

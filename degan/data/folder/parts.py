@@ -213,7 +213,7 @@ class Divider:
         else:
             given = [is_test[picture.file.path] for picture in parts.pictures]
             parts.is_test, warnings = overlap.after_warm_start(
-                given, parts.contents, self.inherited, parts.matches.entries, self.is_resumed
+                given, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
             )
             parts.warnings += warnings
             if self.layout.rules == Rules.CURRENT:
@@ -250,7 +250,13 @@ class Divider:
         return valid
 
     def _inherited_pixels(self, parts: Parts) -> set[str]:
-        return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in self.inherited}
+        inherited = self._inherited(parts)
+        return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in inherited}
+
+    def _inherited(self, parts: Parts) -> frozenset[str]:
+        """`inherited`, and the contents of these samples that have the same pixels."""
+        samples = zip(parts.contents, parts.pixels, strict=True)
+        return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
 
     def _seen(self, samples: Parts, is_measured: Sequence[bool], parts: Parts, name: str) -> list[str]:
         """The warnings about measured samples that this run, or its initial weights, train on."""
@@ -280,7 +286,7 @@ class Divider:
         """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
         is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
         labels = [picture.label for picture in parts.pictures]
-        fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self.inherited, self.is_resumed)
+        fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)
         files = [picture.file.key for picture in parts.pictures]
         units = [("patient", parts.of_patients)] if any(parts.patients) else []
         units += [("file", files), ("slice", [picture.key for picture in parts.pictures])]

@@ -253,6 +253,7 @@ def _history(parts: Parts, common: _Common, rules: Rules, inherited: list[str]) 
         is_first_release=rules <= Rules.FIRST_LISTS,
         version=rules,
         inherited=inherited,
+        pixels={one: pixels for one, pixels in zip(parts.contents, parts.pixels, strict=True) if one != pixels},
         reading=common.reading.version,
     )
 

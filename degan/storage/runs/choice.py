@@ -56,11 +56,18 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
         """The mean figure of the best round."""
         return mean_of(self.figures)
 
+    def is_outdated(self, figures: list[Figure]) -> bool:
+        """Whether a worker has other validation cases than in the best round, so that the choice begins again."""
+        cases = {one.worker: one.cases for one in self.figures}
+        return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
+
     def after(self, step: int, figures: list[Figure], patience: int | None) -> Choice:
         """The choice after one more round. An equal figure is no progress; a round without any is none either."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
         new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
-        if figures and (not common or (new < old if self.better == "lower" else new > old)):
+        if figures and (
+            not common or self.is_outdated(figures) or (new < old if self.better == "lower" else new > old)
+        ):
             ordered = sorted(figures, key=lambda one: one.worker)
             return msgspec.structs.replace(self, step=step, best=step, figures=ordered, stale=0)
         stale = self.stale + (self.best is not None)

@@ -276,7 +276,7 @@ def test_evaluate_takes_other_data_of_the_same_kind(run, call, tmp_path, quick_c
     root = colours(tmp_path / "grey", 1, 2)
     words = ("--set=data.name=folder", f"--set=data.root={root}", "--samples", 64, "--json", "--worker", 0)
     code, out, _ = call(evaluate, run, *words)
-    assert code == 0 and len(out.splitlines()) == len(NAMES)
+    assert code == 0 and len(out.splitlines()) == len(NAMES) - 1, "external data has no floor"
 
 
 # --- report ------------------------------------------------------------------------------------

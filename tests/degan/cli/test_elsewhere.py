@@ -86,7 +86,7 @@ def test_the_patients_of_another_hospital_are_read_from_its_list(is_of_organiser
         (run.folder / "sites.json").write_text("{}")
     root = images(tmp_path / "outside", 4)
     rows = [f"{file.relative_to(root)},p{number % 5}" for number, file in enumerate(sorted(root.rglob("*.png")))]
-    (root / "patients.csv").write_text("\n".join(["file_name,patient_id", *rows]))
+    (root / "metadata.csv").write_text("\n".join(["file_name,patient_id", *rows]))
     found = measured(run, capsys, "--set", f"data.root={root}")["accuracy"]
     assert (found["cases"], found["patients"]) == (12, 5)
 
@@ -98,10 +98,14 @@ def test_the_runs_own_data_is_measured_on_its_test_part_wherever_it_is(run, tmp_
     assert (found["value"], found["cases"]) == (reported, 6)
 
 
-def test_images_that_were_trained_on_are_left_out_elsewhere(run, tmp_path, capsys):
+@pytest.mark.parametrize("suffix", [".png", ".bmp"])
+def test_images_that_were_trained_on_are_left_out_elsewhere(run, suffix, tmp_path, capsys):
     root = images(tmp_path / "outside", 12)
     files = sorted(root.rglob("*.png"))
     shutil.copytree(run.folder.parent / "home" / "ill", root / "ill" / "copied")
+    for file in list((root / "ill" / "copied").rglob("*.png")) if suffix != ".png" else ():
+        Image.open(file).save(file.with_suffix(suffix))
+        file.unlink()
     found = measured(run, capsys, "--set", f"data.root={root}")["accuracy"]
     assert found["cases"] == len(files) + 2, "two of the twenty were the run's test images"
 

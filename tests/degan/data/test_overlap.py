@@ -121,6 +121,18 @@ def test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out(root):
     assert len(test) == 10 and not test & trained
 
 
+@pytest.mark.parametrize("suffixes", [(".png", ".bmp"), (".dcm", ".dcm")])
+def test_a_second_export_of_trained_images_is_not_held_out(suffixes, tmp_path):
+    for export, suffix in zip(("old", "new"), suffixes, strict=True):
+        for n in range(40):
+            path = tmp_path / export / "a" / f"{export}{n}{suffix}"
+            save_dicom(path, noise(n), PatientID=f"{export}{n}") if suffix == ".dcm" else write(path, noise(n))
+    trained = images_of(dataset(started(tmp_path / "old", "first")[0]).read("train"))
+    whole = dataset(started(tmp_path / "new", "second", "first")[0])
+    test = images_of(whole.read("test"))
+    assert len(test) == 4 and not test & trained
+
+
 def test_an_earlier_run_without_a_history_is_recovered_or_named(root):
     make(root, *(f"a/{n}.png" for n in range(20)))
     test = set(labels_of(started(root, "first")[0], "test"))

@@ -72,6 +72,18 @@ def of_batch(model, batch):
     return of_outputs(model(batch[0]), batch[1])
 
 
+@pytest.mark.parametrize("batch_size", [1, 8])
+@pytest.mark.parametrize("seed", range(6))
+def test_a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class(seed, batch_size):
+    def specificity(model, batch):
+        is_healthy = batch[1] == 0
+        return {"specificity": ((model(batch[0]) < 0) & is_healthy).sum() / is_healthy.sum().clamp(min=1)}
+
+    x, y = torch.randn(64, 4, generator=torch.Generator().manual_seed(seed)), (torch.arange(64.0)[:, None] >= 56) * 1.0
+    (found,) = values(task(specificity, (x, y), batch_size)).values()
+    assert found == pytest.approx((linear()(x[:56]) < 0).float().mean().item())
+
+
 @pytest.mark.parametrize("for_interval", [False, True])
 @pytest.mark.parametrize("metrics", [of_outputs, of_batch])
 @pytest.mark.parametrize(("batch_size", "is_sorted"), [(1, True), (7, False), (7, True), (500, False)])
