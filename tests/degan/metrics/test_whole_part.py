@@ -80,7 +80,7 @@ def test_a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class
         return {"specificity": ((model(batch[0]) < 0) & is_healthy).sum() / is_healthy.sum().clamp(min=1)}
 
     x, y = torch.randn(64, 4, generator=torch.Generator().manual_seed(seed)), (torch.arange(64.0)[:, None] >= 56) * 1.0
-    (found,) = values(task(specificity, (x, y), batch_size)).values()
+    found = values(task(specificity, (x, y), batch_size))["specificity"]
     assert found == pytest.approx((linear()(x[:56]) < 0).float().mean().item())
 
 
