@@ -108,4 +108,11 @@ MUTANTS = (
         "history.of_run(data)",
         f"{V}a_warm_start_validates_on_nothing_that_was_trained_on",
     ),
+    Mutant(
+        "batches of one class make a rate a mean over cases",
+        WHOLE,
+        "_SHUFFLED_BATCHES = 32",
+        "_SHUFFLED_BATCHES = 0",
+        f"{W}a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class",
+    ),
 )

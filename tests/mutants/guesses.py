@@ -37,8 +37,15 @@ MUTANTS = (
     Mutant(
         "a warm start forgets the runs before the last one",
         "degan/data/history.py",
-        ".union(self.inherited)",
-        "",
+        "own.union(self.inherited, ",
+        "own.union(",
         OVERLAP + "test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out",
+    ),
+    Mutant(
+        "a warm start knows trained images by their files alone",
+        "degan/data/folder/parts.py",
+        "if pixels in self.inherited)",
+        "if False)",
+        OVERLAP + "test_a_second_export_of_trained_images_is_not_held_out",
     ),
 )
