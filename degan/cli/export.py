@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from degan import user_code
 from degan.errors import UsageError
@@ -24,9 +24,6 @@ from degan.storage.runs import named_classes
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.utils import console
-
-if TYPE_CHECKING:
-    from degan.storage.artifacts.saved import Saved
 
 KINDS = (".onnx", ".pt", ".safetensors")
 # The answers to so many random inputs are compared.
@@ -66,7 +63,7 @@ def _export(words: argparse.Namespace) -> int:
     from degan.storage.artifacts.saved import Saved
 
     saved = Saved.load(words.run, words.worker, words.best)
-    metadata = _metadata(saved, words.run)
+    metadata = _metadata(words.run / f"w{saved.worker}", saved.class_names, saved.sample_shape)
     if isinstance(saved.settings.classifier, OwnTask) or not saved.sample_shape:
         told = f"worker {saved.worker} after step {saved.step} in {words.out}"
         if words.out.suffix == ".safetensors":
@@ -92,11 +89,11 @@ def _export(words: argparse.Namespace) -> int:
     return 0
 
 
-def _metadata(saved: Saved, run: Path) -> dict[str, str]:
+def _metadata(home: Path, class_names: Sequence[str], sample_shape: tuple[int, ...]) -> dict[str, str]:
     """What the recipient of the file must know to use it, as far as the run records it."""
-    metadata = named_classes.as_metadata(saved.class_names)
-    if saved.sample_shape:
-        metadata["sample_shape"] = json.dumps(saved.sample_shape)
-        if scaling := read_object(run / f"w{saved.worker}" / DATA).get("values"):
+    metadata = named_classes.as_metadata(class_names)
+    if sample_shape:
+        metadata["sample_shape"] = json.dumps(sample_shape)
+        if scaling := read_object(home / DATA).get("values"):
             metadata["scaling"] = str(scaling)
     return metadata
