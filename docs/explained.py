@@ -88,7 +88,7 @@ EXPLANATIONS: dict[str, str] = {
     "data.channels": "`1` converts all images to grey, `3` to colour. Without a value: inferred.",
     "data.size": "Side of the square images, also of a custom dataset. Without a value: the model's `image_size`.",
     "data.window": "The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`.",
-    "data.exclude": "[Patterns](data.md#patterns) of files and folders that are not read: `[scouts, '*_old.png']`.",
+    "data.exclude": "The [patterns](data.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`.",
     "data.masks": "Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed.",
     "data.part_folders": (
         "The folders of the parts, relative to `root`: `{train: A, valid: B, test: C}`; `{}` if no folder is a part. "
