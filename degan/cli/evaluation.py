@@ -73,10 +73,12 @@ def evaluate(arguments: argparse.Namespace) -> int:
     for worker in _workers(run, settings, arguments.worker):
         saved = first if worker == first.worker else Saved.load(run, worker, arguments.best)
         of_site = settings.at_site(worker)
-        if of_site.data.folder not in benches:
+        if is_new := of_site.data.folder not in benches:
             benches[of_site.data.folder] = _Bench(run, of_site, saved, arguments)
         bench = benches[of_site.data.folder]
         bench.check(saved)
+        if is_new:
+            bench.announce()
         if arguments.mean:
             all_saved.append(saved)
         else:
@@ -104,7 +106,12 @@ class _Bench:
         self._has_utility = _check_utility(settings, saved.settings)
         self._shard_of = _shards(settings)
         self._cases = self._cases_of(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
-        for note in notes:
+        self._notes = notes
+
+    def announce(self) -> None:
+        """Say what is measured."""
+        settings, arguments = self._settings, self._arguments
+        for note in self._notes:
             _warn(note)
 
         if settings.data.is_external:

@@ -338,7 +338,7 @@ def test_a_classifier_is_measured_with_the_metrics_of_its_run(classified, call):
     assert found == {line["metric"]: line["value"] for line in kept if line["step"] == 2}
     assert list(found) == ["accuracy", "loss", "accuracy_by_class", "auroc"] and len(found["accuracy_by_class"]) == 10
     code, out, _ = call(evaluate, classified)
-    assert code == 0 and [len(line.split()) for line in out.splitlines()] == [5, 5, 14, 5]
+    assert code == 0 and [len(line.split()) for line in out.splitlines()] == [5, 5, 34, 5], "name, value and count"
     values = json.loads((classified / "w0/checkpoints/000002/manifest.json").read_text())["values"]
     assert values["score"] == 1 - found["accuracy"] and values["classes"] == 10
 
