@@ -30,7 +30,7 @@ from degan.settings.algorithms import Own, of_class, own_defaults, plain
 from degan.settings.code_option import TASK, is_task
 from degan.settings.loading import FILE
 from degan.settings.schema.models import AnyOwn
-from degan.storage.runs import events
+from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.user_code import SyncPoint
@@ -60,9 +60,9 @@ class Run:
 
     folder: Path
 
-    def network(self, worker: int | None = None, best: bool = False) -> Any:
+    def network(self, worker: int | None = None, best: bool = False, model: str | None = None) -> Any:
         """The trained generator (its EMA) or classifier, a `torch.nn.Module`; see `load`."""
-        return load(self.folder, worker, best)
+        return load(self.folder, worker, best, model)
 
     def metrics(self) -> list[dict[str, Any]]:
         """One map for each measured value: worker, step, metric, value."""
@@ -183,13 +183,15 @@ def join(
     return Run(folder)
 
 
-def load(run: str | Path, worker: int | None = None, best: bool = False, **parts: Any) -> Any:
+def load(run: str | Path, worker: int | None = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
     """A trained `torch.nn.Module`, on the CPU and in evaluation mode: a generator's EMA, or a classifier.
 
     Args:
         run: the run folder.
         worker: whose; None for the lowest that has a checkpoint.
         best: of the checkpoint that measured best, instead of the newest.
+        name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
+            `model="personal"` means the same.
         parts: custom networks as given to `train`, where this process has not trained them itself.
 
     Raises:
@@ -199,11 +201,13 @@ def load(run: str | Path, worker: int | None = None, best: bool = False, **parts
     from degan.storage.artifacts.saved import Saved
 
     folder = Path(run)
+    if isinstance(parts.get("model"), str) and name is None:
+        name = parts.pop("model")
     if parts:
         user_code.give(parts)
     networks = parts or _BUILT.get(Run(folder)) or _NETWORKS_OF.get(folder.resolve(), {})
     with user_code.using(networks):
-        network = endings.remove_corrections(Saved.load(folder, worker, best).network)
+        network = endings.remove_corrections(Saved.load(folder, worker, model_names.of_arguments(name, best)).network)
     layer_modes.hand_out(network)
     if parts:
         _NETWORKS_OF[folder.resolve()] = parts

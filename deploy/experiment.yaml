@@ -76,4 +76,5 @@ run:
   patience: null
   record: false
   baseline: false
+  personal: false
   share_verdict: false

@@ -88,6 +88,7 @@ stringData:
       patience: null
       record: false
       baseline: false
+      personal: false
       share_verdict: false
 ---
 # Headless: the pod of worker 0 has the name eight-0.eight.

@@ -525,6 +525,10 @@ EXPLANATIONS: dict[str, str] = {
         "After the last step each worker computes [its verdict](verdict.md): its metric alone and together, "
         "on its own held-out data. Each site decides for itself. On by default where `data.root` is a list."
     ),
+    "run.personal": (
+        "After the last step each worker chooses [a personal model](verdict.md#the-personal-model) on its validation "
+        "data, and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."
+    ),
     "run.share_verdict": (
         "In a [study](study.md#the-leader), each site computes its verdict and sends it for the leader's table. A site "
         "can turn this off, but not on."

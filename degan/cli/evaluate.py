@@ -6,6 +6,7 @@ import argparse
 
 from degan import user_code
 from degan.errors import UsageError
+from degan.storage.runs import model_names
 from degan.utils import console
 
 
@@ -22,7 +23,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--mean", action="store_true", help="evaluate the mean of all workers' weights, and their distance"
     )
-    parser.add_argument("--mixture", action="store_true", help="evaluate a cellular run's mixtures, or an ensemble")
+    model_names.add_option(parser, has_mixture=True)
     parser.add_argument(
         "--baseline", action="store_true", help="compute each worker's verdict: its metric alone and together"
     )
@@ -34,7 +35,6 @@ def _parser() -> console.Parser:
         choices=("test", "valid", "all"),
         help="of the data (default: test; all of data that the run has never trained on)",
     )
-    parser.add_argument("--best", action="store_true", help="use the best checkpoint instead of the newest")
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of the latents (default: 0)")
     parser.add_argument("--inception", metavar="FILE", help="Inception-v3 weights, for FID on Inception features")
     parser.add_argument(

@@ -37,11 +37,13 @@ from degan.runtime import baseline
 from degan.settings.loading import FILE
 from degan.storage.artifacts import mixture
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.artifacts.saved import Saved, settings_of
+from degan.storage.artifacts.rebuilding import STUDENT, settings_of
+from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import verdict as verdict_file
 from degan.storage.runs.folder import DATA, read_run, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
+from degan.storage.runs.model_names import Name
 from degan.storage.runs.verdict import Verdict
 from degan.training.device import pick_device
 
@@ -55,23 +57,22 @@ def evaluate(arguments: argparse.Namespace) -> int:
         overrides.append(f"run.evaluate_samples={arguments.samples}")
     if arguments.mean and arguments.worker is not None:
         raise UsageError("--mean averages all workers; remove --worker")
-    if (arguments.baseline or arguments.mixture) and (arguments.part or arguments.best):
-        raise UsageError(
-            "--baseline and --mixture evaluate the final model on the test part; leave --part and --best out"
-        )
+    if arguments.baseline and (arguments.part or arguments.model):
+        raise UsageError("--baseline compares the final models on the test part; leave --part, --model and --best out")
     if arguments.baseline:
         return _evaluate_baselines(run, overrides, arguments)
-    if arguments.mixture:
+    if Saved.stored_as(run, arguments.model) == "mixture":
         return _evaluate_mixtures(run, degan.settings.load(run / FILE, overrides, is_start=False), arguments)
-    first = Saved.load(run, arguments.worker, arguments.best)
+    workers = _workers(run, settings_of(run), arguments.worker, arguments.model)
+    first = Saved.load(run, next(iter(workers), None), arguments.model)
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
     if arguments.part == "valid" and settings.classifier is None:
         raise UsageError("--part valid: is for classifiers and custom models; leave it out")
 
     benches: dict[str | None, _Bench] = {}
     all_saved = []
-    for worker in _workers(run, settings, arguments.worker):
-        saved = first if worker == first.worker else Saved.load(run, worker, arguments.best)
+    for worker in workers:
+        saved = first if worker == first.worker else Saved.load(run, worker, arguments.model)
         of_site = settings.at_site(worker)
         if is_new := of_site.data.folder not in benches:
             benches[of_site.data.folder] = _Bench(run, of_site, saved, arguments)
@@ -177,12 +178,16 @@ def _counted(cases: Cases) -> str:
     return f"{many(counts['cases'], 'case')} of {many(counts['patients'], 'patient')}"
 
 
-def _workers(run: Path, settings: degan.settings.Experiment, chosen: int | None) -> list[int]:
-    """The chosen worker, or all that have a checkpoint in this folder."""
+def _workers(
+    run: Path, settings: degan.settings.Experiment, chosen: int | None, model: Name | None = None
+) -> list[int]:
+    """The chosen worker, or all that have a checkpoint in this folder; only some may have a student."""
 
     if chosen is not None:
         return [chosen]
-    return [w for w in range(settings.workers) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
+    found = [w for w in range(settings.workers) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
+    is_student = Saved.stored_as(run, model) == "student"
+    return [worker for worker in found if not is_student or (run / f"w{worker}" / STUDENT).is_file()]
 
 
 def _shards(settings: degan.settings.Experiment) -> Callable[[int], Shard]:
@@ -224,7 +229,7 @@ def _check_utility(settings: degan.settings.Experiment, trained: degan.settings.
 def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
     """Compute, write and print the verdicts of the workers whose data is here."""
 
-    given = {"--mean": arguments.mean, "--mixture": arguments.mixture, "--inception": arguments.inception}
+    given = {"--mean": arguments.mean, "--inception": arguments.inception}
     if flag := next((flag for flag, value in (given | {"--seed": arguments.seed}).items() if value), None):
         raise UsageError(f"--baseline compares each worker's own model with training alone; leave {flag} out")
     trained = degan.settings.agreed(settings_of(run))
@@ -308,6 +313,8 @@ def _warn(line: str) -> None:
 
 def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments: argparse.Namespace) -> int:
 
+    if arguments.part:
+        raise UsageError("--part is for classifiers and custom models, and a mixture generates; leave it out")
     if arguments.mean:
         raise UsageError("--mean averages weights, and --mixture mixes samples; use one of them")
     if arguments.worker is not None or (run / mixture.FILE).exists():

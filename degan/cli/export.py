@@ -20,7 +20,7 @@ from pathlib import Path
 from degan import user_code
 from degan.errors import UsageError
 from degan.settings.schema.models import OwnTask
-from degan.storage.runs import named_classes
+from degan.storage.runs import model_names, named_classes
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.utils import console
@@ -46,7 +46,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--worker", type=int, metavar="N", help="export this worker's network (default: the first that has one)"
     )
-    parser.add_argument("--best", action="store_true", help="use the best checkpoint instead of the newest")
+    model_names.add_option(parser)
     return parser
 
 
@@ -62,7 +62,7 @@ def _export(words: argparse.Namespace) -> int:
     from degan.storage.artifacts.as_called import as_called
     from degan.storage.artifacts.saved import Saved
 
-    saved = Saved.load(words.run, words.worker, words.best)
+    saved = Saved.load(words.run, words.worker, words.model)
     metadata = _metadata(words.run / f"w{saved.worker}", saved.class_names, saved.sample_shape)
     if isinstance(saved.settings.classifier, OwnTask) or not saved.sample_shape:
         told = f"worker {saved.worker} after step {saved.step} in {words.out}"

@@ -15,6 +15,7 @@ import degan.settings
 from degan import user_code
 from degan.errors import UsageError
 from degan.settings.loading import FILE
+from degan.storage.runs import model_names
 from degan.utils import console
 
 
@@ -30,10 +31,7 @@ def _parser() -> console.Parser:
     parser.add_argument(
         "--worker", type=int, metavar="N", help="use this worker's generator (default: the first that has one)"
     )
-    parser.add_argument("--best", action="store_true", help="use the best checkpoint instead of the newest")
-    parser.add_argument(
-        "--mixture", action="store_true", help="sample from a cellular run's best mixture, or from an ensemble"
-    )
+    model_names.add_option(parser, has_mixture=True)
     parser.add_argument("--cell", type=int, metavar="N", help="with --mixture: use this cell's mixture")
     parser.add_argument("--class", metavar="CLASS", dest="label", help="only this class, by its index or its name")
     parser.add_argument("--count", type=int, default=64, metavar="N", help="number of samples (default: 64)")
@@ -59,7 +57,7 @@ def _generate(words: argparse.Namespace) -> int:
     from degan.synthetic.output import Request, write
 
     run = Path(words.run)
-    sampler = Sampler.of_mixture(run, words.cell) if words.mixture else Sampler.of_worker(run, words.worker, words.best)
+    sampler = Sampler.load(run, words.worker if words.cell is None else words.cell, words.model)
     request = Request(
         path=Path(words.out),
         kind="dataset" if words.dataset else kind,
@@ -87,9 +85,9 @@ def _check(words: argparse.Namespace, kind: str) -> None:
         raise UsageError(f"--count {words.count}: expected 1 to {2**63 - 1}")
     if not 0 <= words.seed < 2**63:
         raise UsageError(f"--seed {words.seed}: expected 0 to {2**63 - 1}")
-    if words.mixture and (words.best or words.worker is not None):
-        raise UsageError("--mixture takes the mixture of a cell; choose it by --cell, without --worker and --best")
-    if words.cell is not None and not words.mixture:
+    if words.model == "mixture" and words.worker is not None:
+        raise UsageError("--mixture takes the mixture of a cell; choose it by --cell, without --worker")
+    if words.cell is not None and words.model != "mixture":
         raise UsageError("--cell chooses a mixture; add --mixture")
     if words.dataset and kind != "folder":
         raise UsageError(f"--dataset writes a folder, and --out {words.out} is a file; use --out DIR/")

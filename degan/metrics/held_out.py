@@ -54,7 +54,7 @@ def _check_utility(settings: Experiment, found: Found) -> list[str]:
             "run.metrics: utility needs labels, but the dataset has one class; sort it into two or more classes, or "
             "leave utility out"
         )
-    if not has_utility and not (settings.run.baseline and (settings.conditional or settings.classifier)):
+    if not has_utility and not (settings.run.has_verdict and (settings.conditional or settings.classifier)):
         return []
 
     if not sum(found.test):

@@ -28,12 +28,12 @@ from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.models.evaluating import evaluating
-from degan.research.one_shot import student
 from degan.runtime import alone_training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.artifacts.rebuilding import student_of
 from degan.storage.runs import attendance, metrics
 from degan.storage.runs.records import number
 from degan.storage.runs.verdict import LARGEST, AtSite, Comparison, OfClass, Verdict
@@ -112,7 +112,7 @@ class Judge:
         """
         if isinstance(self.settings.mode, OneShot):
             # The worker's own classifier is a teacher, which has trained alone.
-            best = student.load_best(self.settings, self.home, evaluator.sample_shape, evaluator.classes)
+            best = student_of(self.settings, self.home, evaluator.sample_shape, evaluator.classes)
             if best is None:
                 return self._none("it has trained no student; see mode.students")
             network = best

@@ -416,8 +416,7 @@ def rebuild(
             forms[slot] = left.form
             if left.form not in learners:
                 learners[left.form] = build(left.form)
-            layout = layout_of(left.fingerprint, _sizes(learners[left.form]))
-            return _offer(settings, slot, *read_state(layout, left.posted, layout.kinds, BufferPool()))
+            return _offer(settings, slot, *vectors_of(left, left.fingerprint, learners[left.form]))
         except MALFORMED as error:
             errors.append(error)
             return None
@@ -431,6 +430,12 @@ def rebuild(
     form = forms[offer.worker]
     learners[form].load(offer.vectors, offer.counters)
     return Rebuilt(learners[form], form, offer.weights, offer.alone_steps)
+
+
+def vectors_of(left: Left, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
+    """The vectors and values of a model with this fingerprint and these networks. Raises MessageError."""
+    layout = layout_of(digest, _sizes(learner))
+    return read_state(layout, left.posted, layout.kinds, BufferPool())
 
 
 def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> Left | None:

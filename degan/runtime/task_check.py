@@ -39,7 +39,7 @@ def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvalua
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
         run = learner.settings.run
-        if isinstance(evaluator, TaskEvaluator) and (run.evaluate_every or run.baseline):
+        if isinstance(evaluator, TaskEvaluator) and (run.evaluate_every or run.has_verdict):
             learner.measure(evaluator.rehearse)
     finally:
         bring_back()

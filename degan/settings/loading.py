@@ -33,6 +33,7 @@ PRIVATE = (
     *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images")),
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder", "security.inputs"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
+    "run.personal",
 )
 
 # `agreed` leaves these settings out at these values: a stored run has digests of the settings that its version knew.

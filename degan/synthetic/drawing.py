@@ -15,11 +15,9 @@ from degan.errors import UsageError
 from degan.models.conditional import called
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import portable
-from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import named_classes
-from degan.storage.runs.folder import DATA
-from degan.storage.runs.lines import read_object
+from degan.storage.runs.model_names import Name
 
 # Latents, and their labels where the generator is conditional, to samples.
 Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
@@ -48,40 +46,32 @@ class Sampler:
     passes: Callable[[int, torch.Generator], Iterator[tuple[Generate, torch.Tensor]]]
 
     @classmethod
-    def of_worker(cls, run: Path, worker: int | None, best: bool) -> Sampler:
-        """The generator of a checkpoint; see `Saved.load`. Raises UsageError."""
-        saved = Saved.load(run, worker, best)
+    def load(cls, run: Path, worker: int | None, model: Name | None = None) -> Sampler:
+        """A generator of a run; see `Saved.load`. Raises UsageError."""
+        saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
             raise UsageError(f"worker {saved.worker} has trained a classifier, which generates nothing")
-        is_conditional = saved.settings.conditional
+        mixture, is_conditional = saved.mixture, saved.settings.conditional
+        owner = saved.worker if mixture is None else mixture.cell
+        home = run if owner is None else run / f"w{owner}"
+
+        def passes(count: int, random: torch.Generator) -> Iterator[tuple[Generate, torch.Tensor]]:
+            if mixture is None:
+                return ((saved.generate, some) for some in saved.latents(count, random))
+            return ((functools.partial(called, network), some) for network, some in mixture.passes(count, random))
+
+        origin = f"of worker {saved.worker} after step {saved.step}"
+        if mixture is not None:
+            origin = f"of a mixture of {len(mixture.networks)}" + ("" if owner is None else f" by cell {owner}")
         return cls(
             saved.settings,
-            origin=f"of worker {saved.worker} after step {saved.step}",
-            worker=saved.worker,
+            origin=origin,
+            worker=owner,
             sample_shape=saved.sample_shape,
-            classes=_class_names(run, run / f"w{saved.worker}", saved.classes) if is_conditional else (),
+            classes=_class_names(run, home, saved.classes) if is_conditional else (),
             drawn=tuple(saved.drawn_classes) if is_conditional else (0,),
             data_digest=saved.data_digest,
-            passes=lambda count, random: ((saved.generate, some) for some in saved.latents(count, random)),
-        )
-
-    @classmethod
-    def of_mixture(cls, run: Path, cell: int | None) -> Sampler:
-        """The mixture of a cell or of an ensemble; see `Mixture.load`. Raises UsageError."""
-        mixture = Mixture.load(run, cell)
-        home = run if mixture.cell is None else run / f"w{mixture.cell}"
-        classes = getattr(mixture.networks[0], "classes", 0) if mixture.settings.conditional else 0
-        return cls(
-            mixture.settings,
-            origin=f"of a mixture of {len(mixture.networks)}" + ("" if home == run else f" by cell {mixture.cell}"),
-            worker=mixture.cell,
-            sample_shape=mixture.sample_shape,
-            classes=_class_names(run, home, classes),
-            drawn=tuple(range(max(classes, 1))),
-            data_digest=read_object(home / DATA).get("digest"),
-            passes=lambda count, random: (
-                (functools.partial(called, network), some) for network, some in mixture.passes(count, random)
-            ),
+            passes=passes,
         )
 
     @torch.no_grad()

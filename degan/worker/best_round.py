@@ -1,4 +1,4 @@
-"""A worker's part in the choice of the best round: its figure, the common choice, and the model of that round.
+"""A worker's part in the choice of the best round: its figure, and the common choice.
 
 Workers that end with one model choose together (`degan.runtime.validation_board`). Any other worker, and one whose
 figures must not leave because the run has noise, chooses by its own figures.
@@ -7,31 +7,24 @@ figures must not leave because the run has noise, chooses by its own figures.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import torch
 
 from degan import user_code
-from degan.errors import UsageError
 from degan.metrics.metric import Metric
 from degan.runtime import final_model
 from degan.runtime.mode import Mode
 from degan.runtime.validation_board import ValidationBoard
-from degan.storage.artifacts import learner_state
-from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import choice as choices
 from degan.storage.runs import outgoing
 from degan.storage.runs.choice import Choice, Figure, Record
 from degan.storage.runs.metrics import kind_of
-from degan.storage.runs.provenance import BEST, Model
+from degan.storage.runs.provenance import BEST
 from degan.storage.runs.verdict import LARGEST
-from degan.training import build
-from degan.training.learner import Learner
 from degan.worker.setup import Setup
 from peers.bus.door import Bus
 
@@ -51,13 +44,12 @@ class BestRound:
         self,
         setup: Setup,
         mode: Mode,
-        checkpoints: Checkpoints,
         home: Path,
         log: Callable[[str], None],
         is_stopped: Callable[[], bool],
     ):
-        self._setup, self._settings, self._mode = setup, setup.settings, mode
-        self._checkpoints, self._home, self._log = checkpoints, home, log
+        self._setup, self._settings = setup, setup.settings
+        self._home, self._log = home, log
         is_common = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
         self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_common and mode.bus else None
         self._curve: dict[int, float] = {}
@@ -126,34 +118,9 @@ class BestRound:
         with contextlib.suppress(OSError):
             choices.write(self._home, Record(self.choice, self._curve))
 
-    # --- the model of the best round, for the organiser and for workers that were away ----------
-
-    def models(self, last_step: int) -> dict[str, Model]:
-        """For the mark of a finished worker: the digest of the best model, if it has that and may name it."""
-        learner, best = self._best_learner(last_step), self.choice.best
-        return {} if learner is None or best is None else final_model.models_of(self._settings, learner, {}, best, BEST)
-
-    def give(self, bus: Bus, last_step: int, is_needed: bool) -> dict[str, Model]:
-        """Leave the best model at our node, unless it is the final one; returns as `models`. Raises BusError.
-
-        Args:
-            is_needed: whether it is left also where another worker with the same model leaves its copy.
-        """
-        learner, best = self._best_learner(last_step), self.choice.best
-        if learner is None or best is None:
-            return {}
-        holders = {one.worker for one in self.choice.figures} & (self._board.present() if self._board else frozenset())
-        is_giver = not self._mode.is_shared or len(bus.servers) > 1 or self._setup.worker == min(holders, default=-1)
-        if best != last_step and (is_needed or is_giver or not holders):
-            classes = len(self._setup.classes)
-            final_model.give(bus, self._settings, learner, self._setup.facts, {}, classes=classes, board=BEST)
-        return final_model.models_of(self._settings, learner, {}, best, BEST)
-
-    def _best_learner(self, last_step: int) -> Learner | None:
-        best = self.choice.best
-        if best is None or not outgoing.is_sent(self._settings, BEST):
-            return None
-        return self._setup.learner if best == last_step else self._learner_at(best)
+    def holders(self) -> frozenset[int]:
+        """The workers that have judged the best round, and so have its model, and that are still here."""
+        return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
 
     def learn(self, bus: Bus, last_step: int) -> None:
         """Take the best round that the finished workers name, as a worker does that was away at the end."""
@@ -164,32 +131,3 @@ class BestRound:
             self.choice = msgspec.structs.replace(self.choice, step=last_step, ended=last_step)
         if self.choice.step:
             self._write()
-
-    def take(self, bus: Bus, last_step: int) -> None:
-        """Save the best model of the others, if this worker lacks it. Its final checkpoint must be there."""
-        best = self.choice.best
-        if best is None or best in self._checkpoints.steps() or not outgoing.is_sent(self._settings, BEST):
-            return
-        # Local tensors stay as this worker has trained them.
-        learner = self._learner_at(last_step)
-        if learner is not None and final_model.take(bus, self._settings, learner, self._setup.facts, board=BEST):
-            setup = dataclasses.replace(self._setup, learner=learner)
-            self._checkpoints.save(setup.checkpoint(best, ({}, {}), is_taken=True))
-
-    def _learner_at(self, step: int) -> Learner | None:
-        """Another learner, with the checkpoint of a step; None where this worker does not have that."""
-        if step not in self._checkpoints.steps():
-            return None
-        settings, setup = msgspec.structs.replace(self._settings, init_from=None), self._setup
-        try:
-            learner = build.build(
-                settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu")
-            )
-            checkpoint = self._checkpoints.load(step)
-            model = checkpoint.completed(next(iter(learner.modules.values())))
-            for name, module in learner.modules.items():
-                learner_state.load_tensors(module, learner_state.below(f"{name}.", model))
-        except (UsageError, ValueError) as error:
-            self._log(f"the checkpoint of step {step} cannot be handed over: {error}")
-            return None
-        return learner

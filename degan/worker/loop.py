@@ -17,17 +17,15 @@ from typing import Any
 
 import degan.settings
 from degan.errors import UsageError
-from degan.runtime import final_model
 from degan.runtime.mode import Arrays, HasRounds, Mode
 from degan.runtime.on_rounds.link import DesertedError
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice
-from degan.storage.runs.outgoing import has_noise
-from degan.storage.runs.provenance import Model
 from degan.training.schedule import share
 from degan.utils.command_names import resume_option
-from degan.worker import describe, unmarked_result
+from degan.worker import describe
 from degan.worker.best_round import BestRound
+from degan.worker.hand_over import HandOver
 from degan.worker.isolation import AwaitedError, IsolatedError
 from degan.worker.membership import CompanyKeeper
 from degan.worker.monitor import Monitor
@@ -73,9 +71,11 @@ class Loop:
         self._checkpoints, self._resume_from = checkpoints, resume_from
         self._log, self._before_step = log, before_step
         self._stop = Stop(setup.settings, mode, signals, log)
-        self._best = BestRound(setup, mode, checkpoints, run / f"w{setup.worker}", log, lambda: signals.is_leaving)
+        home = run / f"w{setup.worker}"
+        self._best = BestRound(setup, mode, home, log, lambda: signals.is_leaving)
         self._monitor = Monitor(setup, mode, self._best, run, log, report, evaluating)
-        self._company = CompanyKeeper(setup.settings, mode, run / f"w{setup.worker}", log)
+        self._company = CompanyKeeper(setup.settings, mode, home, log)
+        self._hand_over = HandOver(setup, mode, checkpoints, self._best, home, log, lambda: self._company.alone_steps)
         self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
         # The time of steps and synchronisations, over all incarnations. Evaluations and saves are no training.
         self._trained_s = 0.0
@@ -189,7 +189,7 @@ class Loop:
         """After the last step: hand the model over, evaluate it and save it."""
         mode, monitor = self._mode, self._monitor
         mode.finish()
-        self._give_result(step)
+        self._hand_over.give_final(step)
         if step < self._settings.run.steps:
             # The round has been judged, but the last exchange may have changed the model since.
             monitor.show_early_end(step)
@@ -199,8 +199,7 @@ class Loop:
         monitor.note_step(step, {}, mode.company())
         self._save(step)
         self._best.end()
-        if self._best.choice.best is not None:
-            self._post_best(step, is_needed=False)
+        self._hand_over.give_best(step)
         self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
         return step
 
@@ -284,102 +283,23 @@ class Loop:
         """The values of the newest usable checkpoint; empty at a fresh start."""
         return self._checkpoints.values(self._resume_from[-1]) if self._resume_from else {}
 
-    # --- the final model, for workers that are away at the end ---------------------------------
-
-    def _give_result(self, step: int) -> None:
-        saved = self._mode.state()[0] if has_noise(self._settings) else {}
-        self._post_result(step, saved, is_needed=self._mode.is_first() or not self._mode.is_shared)
-
-    def _post_result(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
-        """Leave the mark of a finished worker at its node, and the final model.
-
-        Args:
-            saved: as of `degan.runtime.final_model.give`.
-            is_needed: whether the model is left also where all share a Redis, in which one copy is enough.
-            is_taken: whether the model is that of another worker.
-        """
-        bus, settings, setup = self._mode.bus, self._settings, self._setup
-        if bus is None or not self._mode.ends_alike:
-            return
-        try:
-            if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
-                alone_steps = self._company.alone_steps
-                final_model.give(bus, settings, setup.learner, setup.facts, saved, alone_steps, len(setup.classes))
-            final_model.mark(bus, settings, setup.facts, self._models(step, saved), is_taken)
-        except BusError as error:
-            self._log(f"{error}; a worker that was away will not get the final model from this one")
-
-    def _post_best(self, step: int, is_needed: bool, is_taken: bool = False) -> None:
-        """Leave the model of the best round too, and name both models in the mark; as `_post_result`."""
-        bus = self._mode.bus
-        if bus is None or not self._mode.ends_alike:
-            return
-        try:
-            if best := self._best.give(bus, step, is_needed):
-                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | best, is_taken)
-        except BusError as error:
-            self._log(f"{error}; the others will not get the best model from this worker")
-
-    def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
-        """The digests for this worker's mark; they count where workers come and go, or may end early."""
-        is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
-        return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
+    # --- a worker that was away at the end, or is started again after it -----------------------
 
     def _offer_result(self, bus: Bus, step: int) -> int:
-        """A worker that has finished and is started again meets nobody: it leaves the final model once more."""
+        """A finished worker meets nobody: it leaves the final model once more."""
         saved, _ = self._load(step)
-        setup, is_taken = self._setup, bool(self._newest_values().get("is_taken"))
-        self._best.take(bus, step)
-        models = self._models(step, saved) | self._best.models(step)
-        plan = final_model.reoffer(bus, self._settings, setup.learner, setup.facts, models)
-        if plan.warning and is_taken and self._take_result(bus):
-            return step
-
-        if plan.must_mark:
-            self._post_result(step, saved, plan.must_give, is_taken)
-            self._post_best(step, is_needed=True, is_taken=is_taken)
-        if plan.warning:
-            fix = f"to get the agreed model, move {self._checkpoints.path(step)} away and repeat the command"
-            self._log(f"warning: {plan.warning}; {fix}")
-        elif self._settings.bus.keep_result_h:
-            self._log("nothing is left to train; workers that were away can get the final model now")
-        self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
+        is_taken = bool(self._newest_values().get("is_taken"))
+        if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._take_result, bus)):
+            self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
         return step
 
     def _take_result(self, bus: Bus) -> int | None:
         """End with the final model of the others; returns its step, or None where they have not finished."""
-        # Local tensors stay as this worker has trained them.
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
-        taken = final_model.take(bus, self._settings, self._setup.learner, self._setup.facts, restore)
-        steps = final_model.vote(bus, self._settings).step or self._settings.run.steps
-        if (
-            taken is None
-            and (taken := unmarked_result.take(bus, self._setup, restore))
-            and not has_noise(self._settings)
-        ):
-            # The leader of the study reads only what this version has left.
-            self._post_result(steps, {}, is_needed=True, is_taken=True)
-        is_new_site = self._settings.security.study is not None and not self._resume_from
-        if taken is None:
-            if is_new_site and (seats := final_model.finished_with_other_terms(bus, self._settings)):
-                self._log(
-                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
-                    "model when one of them repeats its command with a new invitation"
-                )
+        if (found := self._hand_over.take_final(bus, restore)) is None:
             return None
+        taken, steps = found
 
-        mine = final_model.own_provenance(bus, self._settings) if is_new_site else None
-        if mine is not None and not mine.is_taken:
-            self._log(
-                "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
-                "model and the organiser's table remain those of that training, which may have used today's test "
-                "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
-            )
-        else:
-            self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
-        if taken.alone_steps:
-            unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
-            self._log(f"worker {taken.giver} has trained {taken.alone_steps} of the {steps} {unit} alone")
         describe.write_files(self._setup, self._run_folder, is_first=False)
         self._best.learn(bus, steps)
         with self._monitor.tracking(steps):
@@ -389,9 +309,8 @@ class Loop:
         self._checkpoints.save(
             self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
         )
-        self._best.take(bus, steps)
+        self._hand_over.take_best(bus, steps)
         self._company.note_taken(taken)
-        with contextlib.suppress(BusError):
-            final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(steps, {}))
+        self._hand_over.mark_taken(bus, steps)
         self._log(f"finished after {steps} steps and {self._trained_s:.1f} s")
         return steps

@@ -36,7 +36,7 @@ class _StoppedError(Exception):
 def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
     """After the loop has ended at `step`. The training is safe, so a failure here is a warning and no error."""
     settings, home = setup.settings, run / f"w{setup.worker}"
-    if not settings.run.baseline or step < choice.last_step(run, settings.run.steps):
+    if not settings.run.has_verdict or step < choice.last_step(run, settings.run.steps):
         return
     next_line_s = 0.0
 

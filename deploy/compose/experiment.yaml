@@ -78,4 +78,5 @@ run:
   patience: null
   record: false
   baseline: false
+  personal: false
   share_verdict: false

@@ -123,8 +123,8 @@ def _weights_of(model: Path) -> str:
 
 
 def _why_no_model(settings: Experiment) -> str:
-    if isinstance(settings.mode, Cellular):
-        return "in cellular each site ends with its own generators"
+    if isinstance(settings.mode, Cellular) and settings.mode.neighbourhood == "none":
+        return "with mode.neighbourhood: none no network leaves a site"
     if isinstance(settings.mode, OneShot) and settings.mode.student.own_data:
         return "with mode.student.own_data each site ends with its own student"
     if not settings.bus.keep_result_h:

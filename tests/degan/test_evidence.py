@@ -378,5 +378,5 @@ def test_the_membership_test_counts_each_patient_once(tmp_path):
         "mode": {"name": "local"},
         "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
     }
-    sampler = Sampler.of_worker(degan.train(settings, out=tmp_path / "run", processes=False).folder, 0, best=False)
+    sampler = Sampler.load(degan.train(settings, out=tmp_path / "run", processes=False).folder, 0)
     assert membership.measure(sampler, Reals.load(sampler, sampler.settings.data), seed=0).pairs == 12

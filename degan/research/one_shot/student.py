@@ -28,11 +28,13 @@ from degan.research.one_shot.pool import Pool
 from degan.research.one_shot.teachers import Ensemble, logits_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.artifacts.rebuilding import STUDENT
 from degan.training.random_generators import seeded
 from degan.utils.atomic import write_whole
 from degan.utils.seeds import spawn_seed
 
-FOLDER, LAST, BEST = "student", "last.safetensors", "best.safetensors"
+FOLDER, BEST = STUDENT.parts
+LAST = "last.safetensors"
 PADDING = 4
 # Of ten pictures, made or own, one is held out: these choose the best epoch, and the student does not train on them.
 HELD_OUT = 10
@@ -200,21 +202,13 @@ class Student:
         return _with_weights(copy.deepcopy(self.network), self.folder / BEST)
 
 
-def load_best(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:
-    """As `Student.best`, on the CPU, from a worker's folder; None where it has no student.
-
-    Raises:
-        UsageError: the file is damaged.
-    """
-    path = home / FOLDER / BEST
-    if not path.is_file():
-        return None
-    with seeded(spawn_seed(settings.seed, "student")):
-        network = classifiers.build(settings.classifying, shape, classes)
+def is_finished(settings: Experiment, home: Path) -> bool:
+    """Whether the student in a worker's folder has trained all its epochs."""
     try:
-        return _with_weights(network, path)
-    except (OSError, SafetensorError, RuntimeError):
-        raise UsageError(f"{path} is not a student of this run; delete its folder, and run degan distill") from None
+        with safe_open(home / FOLDER / LAST, "pt") as file:
+            return len(json.loads(file.metadata()["lines"])) >= settings.mode_as(OneShot).student.epochs
+    except (OSError, SafetensorError, KeyError, TypeError, ValueError):
+        return False
 
 
 def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:

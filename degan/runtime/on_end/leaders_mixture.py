@@ -1,4 +1,5 @@
-"""The mixture of generators for the leader of a study, from the bundles that the sites have left at the relay.
+"""The mixture of generators for the leader of a study, from what the sites have left at the relay: their
+bundles, or in cellular their final networks.
 
 It has every site that has finished by now, also one that came too late for the mixtures of the other sites.
 """
@@ -8,10 +9,13 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable
 
+import numpy as np
+
 from degan.research.one_shot.bundle import Bundle, BundleError
 from degan.runtime import final_model
 from degan.runtime.on_end.bundles import BOARD, Layout, shares_of
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
@@ -19,7 +23,7 @@ from degan.training.gan_pair import GanPair
 from degan.training.learner import Learner
 from peers.bus.door import Bus
 from peers.errors import MessageError
-from peers.session.states import read_state
+from peers.session.states import Vectors, read_state
 from peers.vectors.buffers import BufferPool
 
 
@@ -27,39 +31,61 @@ def rebuild(
     bus: Bus, settings: Experiment, build: Callable[[final_model.Form], Learner], warn: Callable[[str], None]
 ) -> tuple[Learner, final_model.Form, list[str]] | None:
     """The mixture, and the seats whose generators are in it. Raises as `degan.runtime.final_model.rebuild`."""
-    left = _left_by_seat(bus, settings)
+    is_cellular = isinstance(settings.mode, Cellular)
+    left = _left_by_seat(bus, settings, provenance.RESULT if is_cellular else BOARD)
     if not left:
         return None
 
     # The fingerprint covers the class names and the code, so one site with others cannot exclude the rest.
     fingerprint, form = statistics.mode((one.fingerprint, one.form) for one in left.values())
-    mode = settings.mode_as(AtTheEnd)
     learner = build(form)
     assert isinstance(learner, GanPair), "the settings refuse a mixture of classifiers"
+
+    members: dict[str, tuple[Vectors, float]] = {}
+    for seat, one in left.items():
+        try:
+            if is_cellular:
+                members[seat] = _of_cell(one, fingerprint, learner), 1
+            else:
+                members[seat] = _of_bundle(one, fingerprint, form, learner, settings.mode_as(AtTheEnd))
+        except (BundleError, MessageError) as error:
+            warn(f"the generator of {seat} is left out: {error}")
+    if not members:
+        return None
+
+    sizes = {number: samples for number, (_, samples) in enumerate(members.values())}
+    # Cells do not say how many samples they have.
+    shares = [1 / len(sizes)] * len(sizes) if is_cellular else shares_of(sizes, settings.mode_as(AtTheEnd)).values()
+    learner.mix([vectors for vectors, _ in members.values()], list(shares))
+    return learner, form, list(members)
+
+
+def _of_bundle(
+    left: final_model.Left, fingerprint: bytes, form: final_model.Form, learner: Learner, mode: AtTheEnd
+) -> tuple[Vectors, float]:
+    """A site's generator, and its number of samples. Raises BundleError, MessageError."""
     given = {names.AVERAGE: names.size_of(learner.sizes, names.of_average(learner.sizes))}
     layout = Layout(given, learner.sizes, (learner.size, learner.statistics().size))
     on_board = layout.on_board(fingerprint, mode)
     channels = form.sample_shape[0] if len(form.sample_shape) == 3 else 0
 
-    bundles = {}
-    for seat, one in left.items():
-        try:
-            found = read_state(on_board, one.posted, on_board.kinds, BufferPool())
-            bundles[seat] = Bundle.checked(one.worker, *found, layout.sizes, form.classes, channels)
-        except (BundleError, MessageError) as error:
-            warn(f"the generator of {seat} is left out: {error}")
-    if not bundles:
-        return None
-
-    shares = shares_of({one.worker: sum(one.counts) for one in bundles.values()}, mode)
-    learner.mix([one.vectors for one in bundles.values()], list(shares.values()))
-    return learner, form, list(bundles)
+    found = read_state(on_board, left.posted, on_board.kinds, BufferPool())
+    bundle = Bundle.checked(left.worker, *found, layout.sizes, form.classes, channels)
+    return bundle.vectors, sum(bundle.counts)
 
 
-def _left_by_seat(bus: Bus, settings: Experiment) -> dict[str, final_model.Left]:
+def _of_cell(left: final_model.Left, fingerprint: bytes, learner: Learner) -> Vectors:
+    """A cell's generator. Raises MessageError."""
+    vectors = final_model.vectors_of(left, fingerprint, learner)[0]
+    if not all(np.isfinite(vector).all() for vector in vectors.values()):
+        raise MessageError("values", "its weights are not finite")
+    return {name: vectors[name] for name in names.of_average(learner.sizes)}
+
+
+def _left_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, final_model.Left]:
     marks = final_model.of_experiment(bus, settings)
     known = {slot: one.provenance for slot, one in marks.items() if one.provenance}
     slots = provenance.by_seat(settings, known)
     seats = provenance.current(settings, {seat: known[slot] for seat, slot in slots.items()})
-    left = {seat: final_model.left_on(bus, slots[seat], marks[slots[seat]].incarnation, BOARD) for seat in seats}
+    left = {seat: final_model.left_on(bus, slots[seat], marks[slots[seat]].incarnation, board) for seat in seats}
     return {seat: one for seat, one in left.items() if one is not None}

@@ -8,17 +8,14 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import torch
 
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.research.one_shot import student
 from degan.research.one_shot.cooperation import KEPT, Cooperation
 from degan.research.one_shot.parts import pair_of
 from degan.research.one_shot.pool import FOLDER as POOL
 from degan.research.one_shot.stages import Stages
-from degan.runtime import final_model
 from degan.runtime.context import Context
 from degan.runtime.mode import Arrays
 from degan.runtime.needs import Needs
@@ -28,14 +25,12 @@ from degan.runtime.on_end.runner import EndRunner
 from degan.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import outgoing
 from degan.training import names
 from degan.training.learner import Learner
 from degan.training.names import AVERAGE
 from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import resume_option
 from peers.bus.door import Bus
-from peers.errors import BusError
 
 
 class Distillation:
@@ -52,22 +47,6 @@ class Distillation:
         """Train the student, or continue with it. Raises as `Stages`."""
         if not self._stages().run():
             self._context.log(f"stopped; its files stay, and {resume_option()} continues from them")
-        elif self._bus is not None and outgoing.is_sent(self._context.settings, "final"):
-            self._leave_for_leader(self._bus)
-
-    def _leave_for_leader(self, bus: Bus) -> None:
-        """Leave the best student at the relay, as the final model of the study."""
-        worker, teacher = self._context, self._context.learner
-        assert isinstance(teacher, TaskLearner) and worker.home is not None, "`_stages` has checked both"
-        best = student.load_best(worker.settings, worker.home, teacher.sample_shape, teacher.classes)
-        if best is None:
-            return
-        learner = TaskLearner(worker.settings, teacher.sample_shape, teacher.classes, torch.device("cpu"))
-        learner.modules[names.CLASSIFIER].load_state_dict(best.state_dict())
-        try:
-            final_model.give(bus, worker.settings, learner, worker.facts, {}, classes=teacher.classes)
-        except BusError as error:
-            worker.log(f"{error}; the leader of the study has not got the student, and the same command sends it again")
 
     def _stages(self) -> Stages:
         worker, settings = self._context, self._context.settings

@@ -273,6 +273,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if self.classifier is None:
             self._check_loss()
             self._check_recipe()
+            if self.run.personal:
+                raise SettingsError("run.personal: is for classifiers and custom models, not for a GAN; leave it out")
             if "utility" in self.run.metrics and not self.conditional:
                 raise SettingsError(
                     "run.metrics: utility needs labelled samples; set conditional: true, or leave utility out"

@@ -26,4 +26,10 @@ class Run(Settings, frozen=True):
     patience: Positive | None = None
     record: bool = False
     baseline: bool = False
+    personal: bool = False
     share_verdict: bool = False
+
+    @property
+    def has_verdict(self) -> bool:
+        """Whether a worker compares its models after the last step."""
+        return self.baseline or self.personal

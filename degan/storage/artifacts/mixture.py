@@ -32,7 +32,7 @@ from degan.models.input_forms import latent_of
 from degan.research.cellular.coevolution.mixture import counts
 from degan.settings import Experiment
 from degan.settings.yaml_text import dump
-from degan.storage.artifacts.saved import rebuilt, settings_of
+from degan.storage.artifacts.rebuilding import rebuilt, settings_of
 from degan.utils import text_files
 from degan.utils.atomic import write_whole
 

@@ -1,4 +1,4 @@
-"""A run folder after training: the newest checkpoint's generator, or classifier, ready for use."""
+"""The result of a run: `Saved.load` gives any of its named models (`degan.storage.runs.model_names`), ready for use."""
 
 from __future__ import annotations
 
@@ -11,74 +11,31 @@ from typing import Any, TypeVar
 
 import torch
 
-import degan.settings
 from degan import models
 from degan.data.base import at_once
 from degan.errors import DamagedError, UsageError
-from degan.models import classifiers
-from degan.models.class_mixture import ClassMixture, drawn_classes, for_drawing
+from degan.models.class_mixture import ClassMixture, drawn_classes
 from degan.models.conditional import in_passes, in_turns_of
 from degan.settings import Experiment
-from degan.settings.loading import FILE
+from degan.storage.artifacts import own_models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
-from degan.storage.artifacts.learner_state import below, load_tensors
-from degan.storage.runs import choice, named_classes, sites
-from degan.training.learner import State
-from degan.training.names import CLASSIFIER, MIXTURE
-from degan.training.random_generators import seeded
+from degan.storage.artifacts.learner_state import below
+from degan.storage.artifacts.mixture import Mixture
+from degan.storage.artifacts.rebuilding import rebuilt, settings_of, student_of
+from degan.storage.runs import choice, model_names, named_classes, sites, verdict
+from degan.storage.runs.folder import DATA
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.model_names import Name
+from degan.training.names import MIXTURE
 from degan.training.task import has_classes
-from degan.utils.seeds import spawn_seed
 
 Metrics = TypeVar("Metrics")
 _BATCH = 256
 
 
-def settings_of(run: Path) -> Experiment:
-    """The settings of a run folder. Raises UsageError: it is none."""
-    if not (run / FILE).is_file():
-        raise UsageError(f"{run} is not a run folder (it has no {FILE})")
-    return degan.settings.load(run / FILE, is_start=False)
-
-
-def rebuilt(
-    settings: Experiment,
-    sample_shape: tuple[int, ...],
-    classes: int,
-    tensors: State | Checkpoint,
-    is_mixture: bool = False,
-) -> torch.nn.Module:
-    """The generator or the classifier of a run with these tensors, in evaluation mode on the CPU.
-
-    Args:
-        tensors: or the checkpoint of a task.
-        is_mixture: whether the tensors are those of a `ClassMixture` of such generators.
-
-    Raises:
-        ValueError: the tensors are of another network.
-    """
-    # As the worker built it: a network may draw what it does not save.
-    with seeded(spawn_seed(settings.seed, "weights")):
-        if settings.classifier is None:
-            network, _ = models.pair_of(settings, sample_shape, classes)
-        else:
-            network = classifiers.build(settings.classifier, sample_shape, classes)
-    if isinstance(tensors, Checkpoint):
-        tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
-    if settings.model is None:
-        load_tensors(network, tensors)
-        return network.eval()
-    latent = models.latent_of(network, settings.model.latent)
-    if is_mixture:
-        members = [copy.deepcopy(network) for _ in range(tensors["shares"].shape[-1])]
-        network = ClassMixture(members, [1.0] * len(members), latent, classes * settings.conditional)
-    load_tensors(network, tensors)
-    with seeded(spawn_seed(settings.seed, "weights")):
-        return for_drawing(network, latent).eval()
-
-
 @dataclass
 class Saved:
-    """One worker's newest checkpoint.
+    """One model of a run.
 
     Attributes:
         settings: the run's.
@@ -88,6 +45,9 @@ class Saved:
         classes: how many the network knows; 1 for a generator that is not conditional.
         data_digest, data_summary: of the data of the training; None in a checkpoint of an earlier version.
         class_names: in label order; empty for a network without classes, and where the run does not record them.
+        name: by which it was asked for; None for the newest checkpoint.
+        chosen: of a personal model, the candidate that it is.
+        mixture: of a cellular run or an ensemble; `network` has the same members.
     """
 
     settings: Experiment
@@ -99,6 +59,9 @@ class Saved:
     data_digest: str | None = None
     data_summary: str | None = None
     class_names: tuple[str, ...] = ()
+    name: Name | None = None
+    chosen: str = ""
+    mixture: Mixture | None = None
 
     @property
     def latent(self) -> int:
@@ -106,27 +69,71 @@ class Saved:
         return models.latent_of(self.network, self.settings.gan.latent)
 
     @classmethod
-    def load(cls, run: Path, worker: int | None, best: bool = False) -> Saved:
-        """Read the newest whole checkpoint of a worker (of the lowest that has one, if None).
+    def load(cls, run: Path, worker: int | None, model: Name | None = None) -> Saved:
+        """Read a model of a worker.
 
         Args:
-            best: read the checkpoint of the best round instead of the newest one.
+            worker: None for the lowest that has a checkpoint, and of a mixture for the best cell.
+            model: None for the newest whole checkpoint.
 
         Raises:
-            UsageError: no run folder, or no checkpoint in it.
+            UsageError: no run folder, or the model is not in it; says how to get it.
         """
-        settings = settings_of(run)
+        settings, stored = settings_of(run), cls.stored_as(run, model)
+        if stored == "mixture":
+            return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model)
+
         workers = range(settings.workers) if worker is None else (worker,)
-        for number in workers:
-            saved = cls._newest(
-                settings.at_site(number), number, Checkpoints(run / f"w{number}" / "checkpoints", keep=1), best
-            )
-            if saved is not None:
-                return saved
-        whose = "any worker" if worker is None else f"worker {worker}"
-        if best:
-            raise UsageError(f"{run} has no best checkpoint of {whose}: {_why_no_best(run, settings, worker)}")
-        raise UsageError(f"{run} has no checkpoint of {whose} yet; is the run still starting?")
+        homes = {number: run / f"w{number}" for number in workers}
+        if stored in ("personal", "alone") and worker is None:
+            _check_one_owner(run, stored, [number for number, home in homes.items() if (home / stored).is_dir()])
+        for number, home in homes.items():
+            if (saved := cls._stored(settings.at_site(number), number, home, stored)) is not None:
+                return replace(saved, name=model)
+        raise _missing(run, settings, worker, stored)
+
+    @staticmethod
+    def stored_as(run: Path, model: Name | None) -> Name | None:
+        """As `model_names.resolved`, for a folder. The organiser's checkpoint is the joint model of any mode."""
+        if model is None:
+            return None
+        settings = settings_of(run)
+        stored = model_names.resolved(settings, model)
+        is_checkpoint = sites.read(run) is not None or settings.mode.mixes_generators
+        return None if stored in ("mixture", "student") and is_checkpoint else stored
+
+    @classmethod
+    def _stored(cls, settings: Experiment, worker: int, home: Path, name: Name | None) -> Saved | None:
+        if name in ("personal", "alone"):
+            checkpoints = Checkpoints(home / name, keep=1)
+            own = checkpoints.load(checkpoints.steps()[-1]) if checkpoints.steps() else None
+            if own is None or not own_models.is_current(home, own):
+                return None
+            return replace(cls._build(settings, worker, own), chosen=str(own.values.get(own_models.CHOSEN, "")))
+
+        saved = cls._newest(settings, worker, Checkpoints(home / "checkpoints", keep=1), name == "best")
+        if saved is None or name != "student":
+            return saved
+        student = student_of(settings, home, saved.sample_shape, saved.classes)
+        return None if student is None else replace(saved, network=student)
+
+    @classmethod
+    def _of_mixture(cls, run: Path, mixture: Mixture) -> Saved:
+        settings, first = mixture.settings, mixture.networks[0]
+        home = run if mixture.cell is None else run / f"w{mixture.cell}"
+        classes = getattr(first, "classes", 0) if settings.conditional else 0
+        latent = models.latent_of(first, settings.gan.latent)
+        return cls(
+            settings,
+            worker=mixture.cell or 0,
+            step=max(generation for *_, generation in mixture.origins),
+            network=ClassMixture(mixture.networks, mixture.weights, latent, classes).eval(),
+            sample_shape=mixture.sample_shape,
+            classes=classes or 1,
+            data_digest=read_object(home / DATA).get("digest"),
+            class_names=tuple(named_classes.of_records(run, home, classes)),
+            mixture=mixture,
+        )
 
     @classmethod
     def _newest(cls, settings: Experiment, worker: int, checkpoints: Checkpoints, best: bool) -> Saved | None:
@@ -275,6 +282,38 @@ class Saved:
         if self.settings.model is None:
             return evaluate(self.network)
         return evaluate(lambda count: self.sample(count, random))
+
+
+def _check_one_owner(run: Path, name: str, owners: Sequence[int]) -> None:
+    if len(owners) > 1:
+        raise UsageError(
+            f"{run} has a model {name} for each of {len(owners)} workers; choose one by --worker {owners[0]} and so on"
+        )
+
+
+def _missing(run: Path, settings: Experiment, worker: int | None, name: Name | None) -> UsageError:
+    whose = "any worker" if worker is None else f"worker {worker}"
+    if name == "best":
+        return UsageError(f"{run} has no best checkpoint of {whose}: {_why_no_best(run, settings, worker)}")
+    if name == "student":
+        return UsageError(f"{run} has no student of {whose}; see mode.students, or run degan distill {run}")
+    if name is None:
+        return UsageError(f"{run} has no checkpoint of {whose} yet; is the run still starting?")
+    return UsageError(f"{run} has no model {name} of {whose}: {_why_no_own(run, settings, worker, name)}")
+
+
+def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name) -> str:
+    if sites.read(run) is not None:
+        return "it never leaves its site; use --model joint"
+    if settings.model is not None:
+        return "a GAN has none; train one with mode.name: local"
+    record = verdict.read(run / f"w{worker or 0}")
+    if record is not None and record.why_not and record.batches is None and settings.run.personal:
+        return record.why_not
+    command = f"degan evaluate {run} --baseline" + " --set run.personal=true" * (name == "personal")
+    if any(run.glob(f"w{'[0-9]*' if worker is None else worker}/{name}/[0-9]*")):
+        return f"the run has trained on since it was made; {command} makes it again"
+    return f"{command} makes it"
 
 
 def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:

@@ -239,7 +239,10 @@ def _leaves_final(settings: Experiment) -> bool:
     mode = settings.mode
     # Students that learn from the same teachers, and from nothing else, are the same.
     has_student = isinstance(mode, OneShot) and _is_site(settings) and not mode.student.own_data
-    return (has_student or isinstance(mode, PartialExchange | Gossip | InRounds)) and settings.bus.keep_result_h > 0
+    # A cell without a neighbourhood shows its networks to nobody.
+    has_cell = isinstance(mode, Cellular) and _is_site(settings) and mode.neighbourhood != "none"
+    has_model = has_student or has_cell or isinstance(mode, PartialExchange | Gossip | InRounds)
+    return has_model and settings.bus.keep_result_h > 0
 
 
 def _chooses_together(settings: Experiment) -> bool:
@@ -255,6 +258,8 @@ def _chooses_together(settings: Experiment) -> bool:
 def _final(settings: Experiment) -> list[str]:
     if isinstance(settings.mode, OneShot):
         return ["the student, if it trains one, for the leader of the study"]
+    if isinstance(settings.mode, Cellular):
+        return ["its final generator and discriminator, for the leader of the study"]
     return [f"the final model ({_networks(settings)}), for workers that are away at the end"]
 
 
@@ -347,7 +352,7 @@ KINDS = (
     Kind(
         ("final",),
         "the final model, for workers that are away at the end and for the leader of a study",
-        "partial exchange; a graph; rounds; one shot in a study; not with `bus.keep_result_h: 0`",
+        "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
         _leaves_final,
         WithNoise.DERIVED,
         details=_final,

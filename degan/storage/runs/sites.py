@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import provenance
+from degan.settings.schema.modes.cellular import Cellular
+from degan.storage.runs import outgoing, provenance
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.verdict import Count, Verdict
@@ -112,6 +113,8 @@ def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
 
 def is_mixed_by_leader(settings: Experiment) -> bool:
     """Whether the leader builds the final model from the sites' generators. A custom algorithm may mix otherwise."""
+    if isinstance(settings.mode, Cellular):
+        return outgoing.is_sent(settings, "final")
     return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
 
 

@@ -16,7 +16,7 @@ from degan import user_code
 from degan.data import load
 from degan.errors import UsageError
 from degan.storage.artifacts.learner_state import model_tensors
-from degan.storage.artifacts.saved import settings_of
+from degan.storage.artifacts.rebuilding import settings_of
 from degan.worker import prepare
 from degan.worker.__main__ import main
 from degan.worker.setup import Setup

@@ -16,7 +16,7 @@ from degan.data.folder import reading, source
 from degan.data.sources import dataset
 from degan.errors import DataError
 from degan.settings.schema.data import Own
-from degan.storage.artifacts.saved import settings_of
+from degan.storage.artifacts.rebuilding import settings_of
 from tests.degan.data.test_check import aged
 from tests.degan.data.test_formats import NIFTI, RAMP, in_both_parts, levels
 from tests.degan.data.test_growth import Site

@@ -13,7 +13,7 @@ from degan import user_code
 from degan.data.sources import dataset
 from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
-from degan.storage.artifacts.saved import settings_of
+from degan.storage.artifacts.rebuilding import settings_of
 from tests.degan.data.test_growth import Site
 from tests.support.pictures import everything, folder_of, make
 

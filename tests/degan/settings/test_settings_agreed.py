@@ -33,6 +33,7 @@ PRIVATE = {
     "run.record",
     "run.evaluate_batch_size",
     "run.baseline",
+    "run.personal",
     "run.share_verdict",
     "bus.keep_result_h",
     "bus.threads",

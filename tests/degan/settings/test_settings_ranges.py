@@ -368,6 +368,7 @@ TABLE = {
     "run.evaluate_batch_size": Row(None, (None, 1, 64), (0, 1.5)),
     "run.record": switch(False),
     "run.baseline": switch(False),
+    "run.personal": switch(False),
     "run.share_verdict": switch(False),
 }
 # The structs that a block may be, with settings of their own or without.

@@ -289,7 +289,7 @@ def test_without_the_data_the_card_claims_nothing_and_no_copy_can_be_dropped(run
     ],
 )
 def test_the_images_that_trained_the_generator_are_checked(run, tmp_path, changes, images, other_sites):
-    sampler = Sampler.of_worker(edited(run, tmp_path, **changes), 0, best=False)
+    sampler = Sampler.load(edited(run, tmp_path, **changes), 0)
     reals = Reals.load(sampler, sampler.settings.data)
     assert (len(reals.training.labels), reals.other_sites) == (images, other_sites)
 

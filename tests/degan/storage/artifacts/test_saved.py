@@ -269,4 +269,4 @@ def test_a_checkpoint_that_its_worker_removes_meanwhile_gives_way_to_the_new_one
         return really_read(folder)
 
     monkeypatch.setattr(saved, "read", read)
-    assert Saved.load(copy, 0, best).step == 7
+    assert Saved.load(copy, 0, "best" if best else None).step == 7

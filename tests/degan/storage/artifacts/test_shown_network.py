@@ -125,7 +125,7 @@ def test_a_run_measures_draws_and_saves_the_average(tmp_path):
     torch.testing.assert_close(
         saved.sample(300, torch.Generator().manual_seed(9)), by_hand(moments[3], latents), atol=1e-5, rtol=1e-4
     )
-    assert Saved.load(tmp_path, 0, best=True).step == 2
+    assert Saved.load(tmp_path, 0, "best").step == 2
 
 
 # --- differences between workers -------------------------------------------------------------------

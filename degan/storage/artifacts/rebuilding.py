@@ -1,0 +1,83 @@
+"""From the settings of a run and stored tensors to a network."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+import degan.settings
+from degan import models
+from degan.errors import UsageError
+from degan.models import classifiers
+from degan.models.class_mixture import ClassMixture, for_drawing
+from degan.settings import Experiment
+from degan.settings.loading import FILE
+from degan.storage.artifacts.checkpoints import Checkpoint
+from degan.storage.artifacts.learner_state import below, load_tensors
+from degan.training.learner import State
+from degan.training.names import CLASSIFIER
+from degan.training.random_generators import seeded
+from degan.utils.seeds import spawn_seed
+
+# In the folder of a one-shot worker: its student after the best epoch.
+STUDENT = Path("student", "best.safetensors")
+
+
+def settings_of(run: Path) -> Experiment:
+    """The settings of a run folder. Raises UsageError: it is none."""
+    if not (run / FILE).is_file():
+        raise UsageError(f"{run} is not a run folder (it has no {FILE})")
+    return degan.settings.load(run / FILE, is_start=False)
+
+
+def rebuilt(
+    settings: Experiment,
+    sample_shape: tuple[int, ...],
+    classes: int,
+    tensors: State | Checkpoint,
+    is_mixture: bool = False,
+    stream: str = "weights",
+) -> torch.nn.Module:
+    """The generator or the classifier of a run with these tensors, in evaluation mode on the CPU.
+
+    Args:
+        tensors: or the checkpoint of a task.
+        is_mixture: whether the tensors are those of a `ClassMixture` of such generators.
+        stream: of the random numbers with which the worker has built it.
+
+    Raises:
+        ValueError: the tensors are of another network.
+    """
+    # As the worker built it: a network may draw what it does not save.
+    with seeded(spawn_seed(settings.seed, stream)):
+        if settings.classifier is None:
+            network, _ = models.pair_of(settings, sample_shape, classes)
+        else:
+            network = classifiers.build(settings.classifier, sample_shape, classes)
+    if isinstance(tensors, Checkpoint):
+        tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
+    if settings.model is None:
+        load_tensors(network, tensors)
+        return network.eval()
+    latent = models.latent_of(network, settings.model.latent)
+    if is_mixture:
+        members = [copy.deepcopy(network) for _ in range(tensors["shares"].shape[-1])]
+        network = ClassMixture(members, [1.0] * len(members), latent, classes * settings.conditional)
+    load_tensors(network, tensors)
+    with seeded(spawn_seed(settings.seed, "weights")):
+        return for_drawing(network, latent).eval()
+
+
+def student_of(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:
+    """The student in a worker's folder, as `rebuilt`; None where it has none. Raises UsageError: it is damaged."""
+    path = home / STUDENT
+    if not path.is_file():
+        return None
+    try:
+        return rebuilt(settings, shape, classes, below("network.", load_file(path)), stream="student")
+    except (OSError, SafetensorError, ValueError):
+        raise UsageError(f"{path} is not a student of this run; delete its folder, and run degan distill") from None

@@ -1,0 +1,66 @@
+"""The names of the models in the result of a run, and the option that chooses one.
+
+| name | is |
+| --- | --- |
+| `joint` | what the workers have trained together: the final model, in one_shot the student, in cellular the mixture |
+| `best` | the model of the best round |
+| `personal` | the best of a worker's candidates on its own validation data |
+| `alone` | what the worker has trained without its peers |
+| `mixture`, `student` | the joint models of cellular and one_shot |
+
+Without a name, a command takes the worker's newest checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+from typing import Literal, get_args
+
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.local import Local
+from degan.settings.schema.modes.one_shot import OneShot
+
+Name = Literal["joint", "best", "personal", "alone", "mixture", "student"]
+NAMES: tuple[Name, ...] = get_args(Name)
+
+
+def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> None:
+    """Add `--model`, and its short forms `--best` and `--mixture`; all set `model`."""
+    group = parser.add_mutually_exclusive_group()
+    text = f"which model: {', '.join(NAMES)} (default: the final one)"
+    group.add_argument("--model", choices=NAMES, metavar="NAME", help=text)
+    for name in ("best", "mixture") if has_mixture else ("best",):
+        group.add_argument(f"--{name}", dest="model", action="store_const", const=name, help=f"as --model {name}")
+
+
+def of_arguments(model: str | None, best: bool = False) -> Name | None:
+    """The name that the arguments of a Python function choose. Raises UsageError."""
+    if best and model not in (None, "best"):
+        raise UsageError(f"best=True and name={model!r} choose two models; leave one out")
+    known = next((name for name in NAMES if name == model), None)
+    if model is not None and known is None:
+        raise UsageError(f"name={model!r}: expected one of {', '.join(NAMES)}")
+    return "best" if best else known
+
+
+def usual(settings: Experiment) -> Name | None:
+    """The model that a user means without a name; the checkpoints of one_shot hold only a teacher."""
+    return "student" if isinstance(settings.mode, OneShot) else None
+
+
+def trains_alone(settings: Experiment) -> bool:
+    """Whether no worker has a peer, so that its final model is also its lone and its personal one."""
+    return settings.workers == 1 or isinstance(settings.mode, Local)
+
+
+def resolved(settings: Experiment, name: Name | None) -> Name | None:
+    """The name under which a run stores a model; None for its newest checkpoint. Raises UsageError: it has none."""
+    if name == "joint" and isinstance(settings.mode, Local) and settings.workers > 1:
+        raise UsageError("the local mode has no joint model, because its workers train alone; use --model alone")
+    if name == "joint":
+        return "mixture" if isinstance(settings.mode, Cellular) else usual(settings)
+    if name == "student" and not isinstance(settings.mode, OneShot):
+        raise UsageError("only a run with mode.name: one_shot has a student; use --model joint")
+    return None if name in ("personal", "alone") and trains_alone(settings) else name

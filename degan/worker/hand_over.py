@@ -1,0 +1,248 @@
+"""The hand-over of a run's result at one worker: to the organiser of a study, and to workers that were away at the end.
+
+| mode | a worker leaves | a late worker |
+| --- | --- | --- |
+| partial exchange, a graph, rounds | the joint model, and that of the best round | takes both |
+| one_shot | its student | trains its own from the bundles |
+| cellular | its networks, of which the organiser mixes the generators | trains on |
+
+`degan.runtime.final_model` is the protocol at the nodes, and `degan.worker.fetch_result` the organiser's side.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+import torch
+
+from degan.errors import UsageError
+from degan.research.one_shot import student
+from degan.runtime import final_model
+from degan.runtime.mode import Arrays, HasRounds, Mode
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.artifacts import learner_state
+from degan.storage.artifacts.checkpoints import Checkpoints
+from degan.storage.artifacts.rebuilding import student_of
+from degan.storage.runs import attendance, outgoing
+from degan.storage.runs.provenance import BEST, RESULT, Model
+from degan.training import build
+from degan.training.learner import Learner
+from degan.training.names import CLASSIFIER
+from degan.worker import unmarked_result
+from degan.worker.best_round import BestRound
+from degan.worker.setup import Setup
+from peers.bus.door import Bus
+from peers.errors import BusError
+
+
+class HandOver:
+    """Only the main thread calls it.
+
+    Args:
+        home: the worker's folder.
+        alone_steps: returns how many steps this worker has trained without a peer.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        mode: Mode,
+        checkpoints: Checkpoints,
+        best: BestRound,
+        home: Path,
+        log: Callable[[str], None],
+        alone_steps: Callable[[], int],
+    ):
+        self._setup, self._settings, self._mode = setup, setup.settings, mode
+        self._checkpoints, self._best, self._home = checkpoints, best, home
+        self._log, self._alone_steps = log, alone_steps
+
+    # --- giving -------------------------------------------------------------------------------
+
+    def give_final(self, step: int) -> None:
+        """After the last step: leave this worker's part of the result, and its mark."""
+        mode, settings = self._mode, self._settings
+        if mode.ends_alike:
+            saved = mode.state()[0] if outgoing.has_noise(settings) else {}
+            self._give_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
+        elif (
+            mode.bus is not None
+            and isinstance(settings.mode, Cellular | OneShot)
+            and outgoing.is_sent(settings, "final")
+        ):
+            with self._warning_of("the organiser has not got this site's model, and the same command sends it again"):
+                self._give_own(mode.bus)
+
+    def give_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
+        """Leave the model of the best round too, unless it is the final one, and name both in the mark.
+
+        Args:
+            step: the last one.
+            is_needed: whether it is left also where another worker with the same model leaves its copy.
+            is_taken: whether the models are those of another worker.
+        """
+        bus, best = self._mode.bus, self._best.choice.best
+        if bus is None or not self._mode.ends_alike or best is None or (learner := self._best_learner(step)) is None:
+            return
+        with self._warning_of("the others will not get the best model from this worker"):
+            holders = self._best.holders()
+            is_giver = not self._mode.is_shared or len(bus.servers) > 1 or bus.worker == min(holders, default=-1)
+            if best != step and (is_needed or is_giver or not holders):
+                self._give(bus, learner, {}, BEST)
+            if named := final_model.models_of(self._settings, learner, {}, best, BEST):
+                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | named, is_taken)
+
+    def _give_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
+        """Arguments as of `give_best`; `saved` as of `degan.runtime.final_model.give`."""
+        bus, settings = self._mode.bus, self._settings
+        if bus is None:
+            return
+        with self._warning_of("a worker that was away will not get the final model from this one"):
+            if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
+                self._give(bus, self._setup.learner, saved, RESULT, self._alone_steps())
+            final_model.mark(bus, settings, self._setup.facts, self._models(step, saved), is_taken)
+
+    def _give_own(self, bus: Bus) -> None:
+        """In a mode whose sites end with different models."""
+        if isinstance(self._settings.mode, Cellular):
+            self._give(bus, self._setup.learner, {}, RESULT)
+            final_model.mark(bus, self._settings, self._setup.facts)
+            return
+
+        # The mark has been there since the bundle.
+        shape, classes = self._setup.learner.sample_shape, len(self._setup.classes)
+        network = student_of(self._settings, self._home, shape, classes)
+        if network is not None and student.is_finished(self._settings, self._home):
+            learner = self._new_learner()
+            learner.modules[CLASSIFIER].load_state_dict(network.state_dict())
+            self._give(bus, learner, {}, RESULT)
+
+    def _give(self, bus: Bus, learner: Learner, saved: Arrays, board: str, alone_steps: int = 0) -> None:
+        setup = self._setup
+        final_model.give(bus, self._settings, learner, setup.facts, saved, alone_steps, len(setup.classes), board)
+
+    @contextlib.contextmanager
+    def _warning_of(self, consequence: str) -> Iterator[None]:
+        """A context in which a node that does not answer is only a warning: the training is safe."""
+        try:
+            yield
+        except BusError as error:
+            self._log(f"{error}; {consequence}")
+
+    def offer_again(self, bus: Bus, step: int, saved: Arrays, is_taken: bool, take: Callable[[], object]) -> bool:
+        """A finished worker that is started again leaves its models once more; its learner has the final one.
+
+        Args:
+            take: ends the worker with the others' model, if there is one; called where it has taken a wrong one.
+
+        Returns:
+            False where `take` has ended the worker.
+        """
+        self.take_best(bus, step)
+        models = self._models(step, saved)
+        if (learner := self._best_learner(step)) is not None and (best := self._best.choice.best) is not None:
+            models |= final_model.models_of(self._settings, learner, {}, best, BEST)
+        plan = final_model.reoffer(bus, self._settings, self._setup.learner, self._setup.facts, models)
+        if plan.warning and is_taken and take():
+            return False
+
+        if plan.must_mark:
+            self._give_final(step, saved, plan.must_give, is_taken)
+            self.give_best(step, is_needed=True, is_taken=is_taken)
+        if plan.warning:
+            fix = f"to get the agreed model, move {self._checkpoints.path(step)} away and repeat the command"
+            self._log(f"warning: {plan.warning}; {fix}")
+        elif self._settings.bus.keep_result_h:
+            self._log("nothing is left to train; workers that were away can get the final model now")
+        return True
+
+    # --- taking -------------------------------------------------------------------------------
+
+    def take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.Taken, int] | None:
+        """Load the final model of the others; returns its origin and its step, or None where they have not finished.
+
+        Args:
+            restore: loads this worker's newest checkpoint, so that its local tensors stay; None without one.
+        """
+        settings, setup = self._settings, self._setup
+        taken = final_model.take(bus, settings, setup.learner, setup.facts, restore)
+        steps = final_model.vote(bus, settings).step or settings.run.steps
+        if taken is None and (taken := unmarked_result.take(bus, setup, restore)) and not outgoing.has_noise(settings):
+            # The organiser reads only what this version has left.
+            self._give_final(steps, {}, is_needed=True, is_taken=True)
+
+        is_new_site = settings.security.study is not None and restore is None
+        if taken is None:
+            if is_new_site and (seats := final_model.finished_with_other_terms(bus, settings)):
+                self._log(
+                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
+                    "model when one of them repeats its command with a new invitation"
+                )
+            return None
+
+        mine = final_model.own_provenance(bus, settings) if is_new_site else None
+        if mine is not None and not mine.is_taken:
+            self._log(
+                "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
+                "model and the organiser's table remain those of that training, which may have used today's test "
+                "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
+            )
+        else:
+            self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
+        if taken.alone_steps:
+            unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
+            self._log(f"worker {taken.giver} has trained {taken.alone_steps} of the {steps} {unit} alone")
+        return taken, steps
+
+    def take_best(self, bus: Bus, last_step: int) -> None:
+        """Save the best model of the others, if this worker lacks it. Its final checkpoint must be there."""
+        best = self._best.choice.best
+        if best is None or best in self._checkpoints.steps() or not outgoing.is_sent(self._settings, BEST):
+            return
+        # Local tensors stay as this worker has trained them.
+        learner = self._learner_at(last_step)
+        if learner is not None and final_model.take(bus, self._settings, learner, self._setup.facts, board=BEST):
+            setup = dataclasses.replace(self._setup, learner=learner)
+            self._checkpoints.save(setup.checkpoint(best, ({}, {}), is_taken=True))
+
+    def mark_taken(self, bus: Bus, step: int) -> None:
+        """After the models that were taken have been saved."""
+        with contextlib.suppress(BusError):
+            final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(step, {}))
+
+    # --- the models ---------------------------------------------------------------------------
+
+    def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
+        """The digests for this worker's mark; they count where workers come and go, or may end early."""
+        is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
+        return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
+
+    def _best_learner(self, last_step: int) -> Learner | None:
+        best = self._best.choice.best
+        if best is None or not outgoing.is_sent(self._settings, BEST):
+            return None
+        return self._setup.learner if best == last_step else self._learner_at(best)
+
+    def _new_learner(self) -> Learner:
+        settings, setup = msgspec.structs.replace(self._settings, init_from=None), self._setup
+        return build.build(settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu"))
+
+    def _learner_at(self, step: int) -> Learner | None:
+        """Another learner, with the checkpoint of a step; None where this worker does not have that."""
+        if step not in self._checkpoints.steps():
+            return None
+        try:
+            learner = self._new_learner()
+            checkpoint = self._checkpoints.load(step)
+            model = checkpoint.completed(next(iter(learner.modules.values())))
+            for name, module in learner.modules.items():
+                learner_state.load_tensors(module, learner_state.below(f"{name}.", model))
+        except (UsageError, ValueError) as error:
+            self._log(f"the checkpoint of step {step} cannot be handed over: {error}")
+            return None
+        return learner
