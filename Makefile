@@ -10,13 +10,14 @@ unexport PYTHONDONTWRITEBYTECODE
 TESTS_AT_ONCE ?= $(shell echo $$((1 + $$(getconf _NPROCESSORS_ONLN))))
 PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocesses 8 --dist worksteal $(OPTIONS)
 
-.PHONY: help demo test test-all slow properties check lint docs mutants bench quality chaos soak clean
+.PHONY: help demo test test-all test-device slow properties check lint docs mutants bench quality chaos soak clean
 
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (two minutes after the set-up)"
 	@echo "make test        the quick tier of the tests (about three minutes on two cores)"
 	@echo "make test-all    both tiers (about half an hour)"
 	@echo "make slow        the long tier alone: tests that start processes or servers, or compute for long"
+	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
 	@echo "make properties  the property tests with four times the examples"
 	@echo "make check       make lint, make docs and make test"
 	@echo "make lint        formatting, lint, types and import contracts"
@@ -59,6 +60,10 @@ test-all: $(VENV)/ready
 
 slow:
 	$(MAKE) test-all TIER=long
+
+test-device: $(VENV)/ready
+	@echo "== the tests on the device: $(or $(DEVICE),simulated)"
+	DEGAN_TEST_DEVICE=$(DEVICE) $(PYTEST) --tier=all -m device --timeout 1800
 
 properties: $(VENV)/ready
 	@echo "== the property tests with more examples"

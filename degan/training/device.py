@@ -14,25 +14,42 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 MOST, MOST_BEFORE_2_35 = 2**31 - 1, 32 * 2**20
 
 
+def accelerators() -> list[torch.device]:
+    """This host's devices of the one kind of accelerator that torch was built for: cuda, mps, xpu or a plug-in's."""
+    kind = torch.accelerator.current_accelerator(check_available=True)
+    return [] if kind is None else [torch.device(kind.type, index) for index in range(torch.accelerator.device_count())]
+
+
 def pick_device(name: str, place: int = 0) -> torch.device:
-    """The device of a setting; `auto` is a GPU if there is one, else the CPU.
+    """The device of a setting; `auto` is a CUDA GPU if there is one, else the CPU.
+
+    Other accelerators lack operations that the CPU has, such as those in float64, so the user has to name them.
 
     Args:
         place: of the worker among those of this host. The GPUs are dealt to them in turn, where the setting has none.
 
     Raises:
-        UsageError: the GPU does not exist.
+        UsageError: the device does not exist.
     """
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if name == "cpu":
+        return torch.device(name)
+
+    found = accelerators()
+    kind, _, index = ("cuda" if name == "auto" else name).partition(":")
+    fitting = [one for one in found if one.type == kind and (not index or one.index == int(index))]
+    if fitting:
+        return fitting[place % len(fitting)]
     if name == "auto":
-        name = "cuda" if count else "cpu"
-    if name == "cuda" and count:
-        name = f"cuda:{place % count}"
-    if name.startswith("cuda"):
-        index = int(name.partition(":")[2] or 0)
-        if index >= count:
-            raise UsageError(f"device: {name} is not available ({count} GPUs found); use device: auto or cpu")
-    return torch.device(name)
+        return torch.device("cpu")
+    has = ", ".join(map(str, found)) or "no accelerator"
+    raise UsageError(
+        f"device: {name} is not available (torch {torch.__version__} finds {has}); use device: auto or cpu"
+    )
+
+
+def is_cpu(name: str) -> bool:
+    """Whether a setting means the CPU."""
+    return name in ("auto", "cpu") and pick_device(name).type == "cpu"
 
 
 @functools.cache

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import logging
 
-import torch
-
 from degan.errors import UsageError
 from degan.settings import Experiment
+from degan.training.device import is_cpu
 from degan.utils import memory
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
@@ -43,7 +42,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
     fix = "use smaller networks" if workers == 1 else "use smaller networks, or fewer workers on this host"
     if redis_bytes:
         what += " and their Redis"
-    if least > free and _is_on_cpu(settings):
+    if least > free and is_cpu(settings.device):
         return Finding("memory", FAIL, f"{mib(free)} free; {what} take {mib(least)} to {mib(most)}", fix)
 
     seen = f"{mib(free)} free; {what} take up to {mib(most)}"
@@ -70,7 +69,3 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
         log.warning("%s, so the system may end a worker; %s", line, result.fix)
     elif workers * MOST_VECTORS * 4 * values >= NOTABLE_BYTES:
         log.info("%s", line)
-
-
-def _is_on_cpu(settings: Experiment) -> bool:
-    return settings.device == "cpu" or not torch.cuda.is_available()

@@ -11,6 +11,7 @@ from degan.utils import memory
 from degan.worker import __main__ as worker
 from degan.worker import capacity, prepare
 from peers.doctor.findings import FAIL, OK, WARN
+from tests.support.devices import pretend
 
 MIB = 2**20
 # The values of a vector of one MiB.
@@ -34,7 +35,7 @@ def test_three_workers_take_four_to_sixteen_vectors_each_and_their_redis(free, f
 
 def test_a_gpu_holds_the_vectors_that_a_cpu_must_have(free, monkeypatch):
     free(MIB)
-    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    pretend(monkeypatch, "cuda", 1)
     assert capacity.finding(config.load("smoke", ["device=auto"]), 3, VALUES).state == WARN
 
 
