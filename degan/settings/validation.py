@@ -26,7 +26,7 @@ _SECRET = "peers"
 _PATTERNS = {
     "model.features": "a name on the hub, as owner/model",
     "name": "1 to 64 letters, digits, dots, dashes or underscores, beginning with a letter or a digit",
-    "device": "auto, cpu, cuda or cuda:N",
+    "device": "auto, cpu, or an accelerator such as cuda, cuda:1 or mps",
 }
 _WORDS = {
     "int": "whole number",

@@ -57,6 +57,7 @@ MARKS = (
     "slow: takes many seconds; in the long tier, and left out by plain pytest",
     "expensive: listed in tests/expensive.txt; in the long tier. Collection adds this mark",
     "processes: starts a process or a server; in the long tier. Collection adds this mark",
+    "device: runs on an accelerator, simulated or real. `on_device` adds this mark",
     "quick: in the quick tier although it starts a process or is expensive",
 )
 STARTED = pytest.StashKey[list]()

@@ -48,7 +48,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     seed: Natural = 1
     peers: Positive | list[str] = 1
     connect_timeout_s: Seconds = 30.0
-    device: Annotated[str, msgspec.Meta(pattern=r"^(auto|cpu|cuda(:[0-9]{1,4})?)\Z")] = "auto"
+    device: Annotated[str, msgspec.Meta(pattern=r"^(auto|cpu|(?!auto|cpu|gpu)[a-z]+(:[0-9]{1,4})?)\Z")] = "auto"
     data: Data
     model: AnyModel | None = None
     classifier: AnyClassifier | None = None

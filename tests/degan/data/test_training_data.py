@@ -11,13 +11,11 @@ import torch
 from PIL import Image
 
 import config
-from config import UsageError
 from degan.data import load
 from degan.metrics import classifier
 from degan.worker import prepare
-from degan.worker.setup import Setup, pick_device, shards_json
+from degan.worker.setup import Setup, shards_json
 from tests.support.learner_views import tensors_of
-from tests.support.leaves import SMALLEST
 
 WORKERS = 3
 # A third of the 1,437 training digits, so that a batch is an epoch.
@@ -192,39 +190,6 @@ def test_the_saved_state_of_a_mode_comes_back_under_its_own_names():
     assert all(
         np.array_equal(found[name], array) and found[name].dtype == array.dtype for name, array in arrays.items()
     )
-
-
-def test_auto_is_the_first_gpu_that_is_there(monkeypatch):
-    assert pick_device("cpu") == torch.device("cpu")
-    for there, name, found in (
-        (0, "auto", "cpu"),
-        (2, "auto", "cuda:0"),
-        (2, "cpu", "cpu"),
-        (2, "cuda", "cuda:0"),
-        (2, "cuda:1", "cuda:1"),
-        (2, "cuda:2", None),
-        (1, "cuda:1", None),
-        (0, "cuda", None),
-    ):
-        monkeypatch.setattr(torch.cuda, "is_available", lambda there=there: there > 0)
-        monkeypatch.setattr(torch.cuda, "device_count", lambda there=there: there)
-        if found:
-            assert pick_device(name) == torch.device(found)
-        else:
-            with pytest.raises(UsageError, match=rf"device: {name} is not available \({there} GPUs found\)"):
-                pick_device(name)
-
-
-def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    hosts = [f"redis://{host}:{port}" for host, port in (("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 2))]
-    for peers, found in ((5, [0, 1, 0, 1, 0]), (hosts, [0, 0, 1, 0, 1])):
-        settings = config.build({**SMALLEST, "peers": peers})
-        places = [settings.place_on_host(worker) for worker in range(5)]
-        for name in ("auto", "cuda"):
-            assert [pick_device(name, place).index for place in places] == found
-        assert {pick_device("cuda:1", place).index for place in places} == {1}
 
 
 def test_drawn_samples_are_counted_over_epochs():
