@@ -29,7 +29,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
-from degan.reports import verdict_text
+from degan.reports import model_advice, verdict_text
 from degan.reports.page import write_page
 from degan.reports.run_page import run_page
 from degan.reports.text import many
@@ -252,7 +252,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
             _warn(f"the verdict of worker {worker} is not saved in {run}: {error.strerror or error}")
 
     if not arguments.json:
-        print(verdict_text.for_terminal(verdict_text.by_name(verdicts, settings.seats)))
+        print(model_advice.for_terminal(verdict_text.by_name(verdicts, settings.seats)))
     if is_writable:
         write_page(run / "report.html", run_page(read_run(run)))
     return 0

@@ -40,7 +40,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     # The first screen.
     "state": status.line,
     "sites": sites.table,
-    "verdict": lambda run: [*verdict.summary(run), *verdict.across_sites(run)],
+    "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "samples": samples.film,
     "classes": classes.accuracies,

@@ -121,6 +121,11 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         rows.append(row | (_at_best(records, site, unit, best) if site in counted and best not in (None, last) else {}))
         if verdict and verdict.own:
             rows.append(_named(f"{site.name}, its own classes") | _compared(verdict.own))
+        if verdict and verdict.unseen:
+            rows.append(_named(f"{site.name}, unseen classes") | _compared(verdict.unseen))
+        if verdict and verdict.personal and verdict.personal.gain:
+            title = f"{site.name}, personal model ({_printable(verdict.personal.chosen)})"
+            rows.append(_named(title) | _compared(verdict.personal.gain))
     if len(judged) > 1:
         rows.append(_named(f"mean of {len(judged)} sites") | _mean(judged))
 
@@ -135,6 +140,9 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
         verdict_text.method(verdicts).replace("worker", "site"),
+        "In the row of a personal model, together is that model, on the site's own data."
+        if any(one.personal and one.personal.gain for one in verdicts.values())
+        else "",
         "Differences are in percentage points." if judged and not judged[0].metric else "",
         *(
             f"Unclear for {name}: {one.overall.doubt}."

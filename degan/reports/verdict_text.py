@@ -43,10 +43,10 @@ def sentence(verdicts: Verdicts) -> str:
     if len(judged) == 1:
         return _of_one(*judged.popitem())
 
-    overall = _tally([verdict.overall for verdict in judged.values()])
+    overall = tally([verdict.overall for verdict in judged.values()])
     if not any(verdict.own for verdict in judged.values()):
         return f"Training together was {overall}."
-    own = _tally([verdict.own or verdict.overall for verdict in judged.values() if _held(verdict)])
+    own = tally([verdict.own or verdict.overall for verdict in judged.values() if _held(verdict)])
     return f"On all classes, training together was {overall}; on a worker's own classes it was {own}."
 
 
@@ -70,7 +70,7 @@ def _figures(comparison: Comparison) -> str:
     )
 
 
-def _tally(comparisons: Sequence[Comparison | None]) -> str:
+def tally(comparisons: Sequence[Comparison | None]) -> str:
     """`a gain for 3 workers and a loss for 1 worker`."""
     counts = Counter(comparison.outcome for comparison in comparisons if comparison)
     if len(counts) == 1 and counts.total() > 1:
@@ -179,16 +179,25 @@ def for_terminal(verdicts: Verdicts) -> str:
     for title, own, each in rows(shown):
         figures = value(each, each.alone), value(each, each.together), change(each), interval(each)
         table.append((f"  {title}" if own else title, *figures, f"{each.outcome} on {own}" if own else each.outcome))
-    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    lines = [
-        "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:]), outcome]).rstrip()
-        for first, *figures, outcome in table
-    ]
+    lines = aligned(table)
     if len(shown) < len(verdicts):
         lines.append(f"and {count(len(verdicts) - len(shown))} more workers in the report")
 
-    notes = [textwrap.fill(text, WIDTH) for text in (method(verdicts), *cautions(verdicts)) if text]
-    return "\n".join([*(lines if len(table) > 1 else []), *notes, sentence(verdicts)])
+    notes = [wrapped(text) for text in (method(verdicts), *cautions(verdicts)) if text]
+    return "\n".join([*lines, *notes, sentence(verdicts)])
+
+
+def aligned(table: Sequence[Sequence[str]]) -> list[str]:
+    """The lines of a table with its head, whose first and last columns are text; none without rows."""
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    return [
+        "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:]), outcome]).rstrip()
+        for first, *figures, outcome in (table if len(table) > 1 else [])
+    ]
+
+
+def wrapped(text: str) -> str:
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
 
 
 def _held(verdict: Verdict) -> list[str]:

@@ -1,4 +1,4 @@
-"""The model that a worker would have trained without its peers, for the verdict.
+"""The model that a worker would have trained without its peers, and the fine-tuning of the joint one.
 
 It starts from the run's initial weights, and trains on the worker's shard for as long as a worker that takes part in
 every step. With validation data it is taken at its best, so that overfitting does not pass for a gain of the study.
@@ -6,16 +6,17 @@ every step. With validation data it is taken at its best, so that overfitting do
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import msgspec
 import torch
 
 from degan.data.shard import Shard
-from degan.metrics.metric import score
-from degan.metrics.task_evaluator import TaskEvaluator
+from degan.metrics.metric import Metric, score
+from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.runtime.rehearsal import batches_a_step
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
@@ -23,6 +24,7 @@ from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
 from degan.training import initial_weights
+from degan.training.names import CLASSIFIER
 from degan.training.random_generators import OwnGenerator, seeded
 from degan.training.schedule import share
 from degan.training.task_learner import TaskLearner
@@ -30,6 +32,10 @@ from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # It is validated whenever the run is, and at least so often.
 LEAST_VALIDATIONS = 10
+# A fine-tuning has these shares of the batches and of the learning rate.
+TUNED_BATCHES, TUNED_RATE = 0.2, 0.25
+
+Validate = Callable[[Model], Metric | None]
 
 
 class Alone(NamedTuple):
@@ -61,37 +67,93 @@ def train(
     Raises:
         DivergedError, UsageError: the training fails.
     """
+    fresh = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
+    batches = _batches(settings, shard.drawn // settings.data.batch_size, step, took_part, fresh)
 
-    def new_learner() -> TaskLearner:
-        learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
-        if settings.init_from:
-            initial_weights.load(learner, settings, worker, shard.source.class_names)
-        return learner
+    def rate(batch: int) -> float:
+        of_run = min(math.ceil(batch * step / batches), settings.run.steps)
+        return share(settings.optimiser, of_run, settings.run.steps)
 
-    batches = _batches(settings, shard.drawn // settings.data.batch_size, step, took_part, new_learner)
-    learner, shard = new_learner(), shard.rewound()
+    learner, due = fresh(), _validated(batches, step, settings.run.evaluate_every)
+    due |= {0} if settings.init_from else set()
+    best_batches = _fit(settings, worker, learner, shard, rate, due, evaluator.validate, progress)
+    return Alone(learner, batches, best_batches)
+
+
+def fine_tune(
+    settings: Experiment,
+    worker: int,
+    shard: Shard,
+    learner: TaskLearner,
+    batches: int,
+    validate: Validate,
+    progress: Callable[[float], None],
+) -> None:
+    """Train a learner briefly at a lower rate, and leave it at its best on validation data. Raises as `train`.
+
+    Args:
+        batches: of the training alone.
+    """
+    batches = math.ceil(TUNED_BATCHES * batches)
+    due = _validated(batches, 1, 0)
+    _fit(settings, worker, learner, shard, lambda batch: TUNED_RATE, due, validate, progress)
+
+
+def learner_with(
+    settings: Experiment, evaluator: TaskEvaluator, device: torch.device, tensors: Mapping[str, torch.Tensor]
+) -> TaskLearner:
+    """A learner that starts with the tensors of a network."""
+    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
+    learner.modules[CLASSIFIER].load_state_dict(tensors)
+    return learner
+
+
+def _initial_learner(
+    settings: Experiment, worker: int, shard: Shard, evaluator: TaskEvaluator, device: torch.device
+) -> TaskLearner:
+    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
+    if settings.init_from:
+        initial_weights.load(learner, settings, worker, shard.source.class_names)
+    return learner
+
+
+def _fit(
+    settings: Experiment,
+    worker: int,
+    learner: TaskLearner,
+    shard: Shard,
+    rate: Callable[[int], float],
+    due: set[int],
+    validate: Validate,
+    progress: Callable[[float], None],
+) -> int | None:
+    """Train until the last of the `due` batches; returns the one whose weights the learner has, as `_Best.batches`.
+
+    Args:
+        rate: gives the share of the learning rate for the number of a batch.
+        due: the batches after which the model is validated; 0 is before the first.
+    """
+    shard, batches = shard.rewound(), max(due)
     # Workers that are threads of one process take turns after each batch.
     generator = OwnGenerator(spawn_seed(settings.seed, "global", worker), learner.device)
     learner.wrap(generator.hold)
     generator.hold(shard)
     learner.adapt_to(shard)
 
-    best = _Best(learner, evaluator)
-    if settings.init_from:
+    best = _Best(learner, validate)
+    if 0 in due:
         best.offer(0)
-    due = _validated(batches, step, settings.run.evaluate_every)
     training = Training(msgspec.structs.replace(settings, mode=Local()), learner, lambda line: None)
     for batch in range(1, batches + 1):
         progress((batch - 1) / batches)
-        of_run = min(math.ceil(batch * step / batches), settings.run.steps)
-        learner.scale_rates(share(settings.optimiser, of_run, settings.run.steps))
+        learner.scale_rates(rate(batch))
         training.begin(shard.next_batch)
         training.train()
         training.end()
         if batch in due:
             best.offer(batch)
     best.bring_back()
-    return Alone(learner, batches, best.batches)
+    return best.batches
 
 
 def _batches(settings: Experiment, drawn: int, step: int, took_part: int, build: Callable[[], TaskLearner]) -> int:
@@ -116,14 +178,14 @@ def _validated(batches: int, steps: int, every: int) -> set[int]:
 class _Best:
     """The weights of a learner at its best validation figure; the later of two equal ones."""
 
-    def __init__(self, learner: TaskLearner, evaluator: TaskEvaluator):
-        self._learner, self._evaluator = learner, evaluator
+    def __init__(self, learner: TaskLearner, validate: Validate):
+        self._learner, self._validate = learner, validate
         self._cost = math.inf
         self.batches: int | None = None
         self.bring_back: Callable[[], None] = lambda: None
 
     def offer(self, batches: int) -> None:
-        metric = self._learner.measure(self._evaluator.validate)
+        metric = self._learner.measure(self._validate)
         cost = None if metric is None else score([metric])
         if cost is not None and math.isfinite(cost) and cost <= self._cost:
             self._cost, self.batches, self.bring_back = cost, batches, self._learner.put_aside()

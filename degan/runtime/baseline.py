@@ -5,12 +5,15 @@
 | any task | the model of `degan.runtime.alone_training` | the run's final model |
 | conditional GAN | the classifier of `degan.metrics.utility` on the shard | the same on the shard and on samples |
 
-Both are tested on the worker's held-out data, and on that of every site where all sites are on this machine. Nothing
-here talks to a peer, or changes the worker's learner or shard.
+Both are tested on the worker's held-out data, and on that of every site where all sites are on this machine. A task's
+lone model is saved, and with `run.personal` its personal one (`degan.runtime.personal`). Nothing here talks to a peer,
+or changes the worker's learner or shard.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -19,24 +22,27 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import torch
+from torch import nn
 
 from degan import user_code
 from degan.data.shard import Shard
 from degan.errors import DivergedError, UsageError
-from degan.metrics import measures, paired
-from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, WholeSet
+from degan.metrics import comparison, measures
+from degan.metrics.comparison import of_accuracies
+from degan.metrics.rows import Cases, Rows
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.models.evaluating import evaluating
-from degan.runtime import alone_training
+from degan.runtime import alone_training, personal
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import MatrixFactorisation, OwnTask
+from degan.settings.schema.models import OwnTask
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.artifacts import own_models
 from degan.storage.artifacts.rebuilding import student_of
-from degan.storage.runs import attendance, metrics
+from degan.storage.runs import attendance
 from degan.storage.runs.records import number
-from degan.storage.runs.verdict import LARGEST, AtSite, Comparison, OfClass, Verdict
+from degan.storage.runs.verdict import ALONE, AtSite, Comparison, OfClass, Personal, Verdict
 from degan.training.names import CLASSIFIER
 
 # The seed of the small classifier moves its accuracy by points, so one training of each side proves little.
@@ -48,8 +54,6 @@ def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | 
     """Why a run of these settings has no verdict, and what to do; "" where it has one."""
     if settings.model is not None and not settings.conditional:
         return "the samples of an unconditional GAN have no labels to train a classifier on; set conditional: true"
-    if isinstance(settings.classifier, MatrixFactorisation):
-        return "it compares accuracies, and a recommender has none; compare its RMSE with a run of mode.name: local"
     if classes < 2 and sample_shape != () and not isinstance(settings.classifier, OwnTask):
         return "the dataset has one class, so no classifier can be tested; sort it into two or more classes"
     if settings.workers == 1:
@@ -118,8 +122,8 @@ class Judge:
             network = best
 
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
-        reason = NO_TEST if together is None else _unfit(together, "together")
-        if reason and not self.settings.data.site_roots:
+        reason = NO_TEST if together is None else comparison.unfit(together, "together")
+        if reason and not self.settings.data.site_roots and not self.settings.run.personal:
             return self._none(reason)
 
         took_part = attendance.size(attendance.read(self.home, self.settings.run.log_every).took_part)
@@ -131,20 +135,91 @@ class Judge:
             return self._none("the training alone has diverged; lower optimiser.lr")
 
         with evaluating(alone.learner.modules[CLASSIFIER]) as lone:
-
-            def at_site(settings: Experiment) -> tuple[int, list[float]]:
-                at = TaskEvaluator(settings)
-                rows = [at.rows(model, at.test) for model in (lone, network) if len(at.test)]
-                return len(at.test), [next(iter(one.statistics.values())).value for one in rows]
-
+            self._save("alone", lone)
             if together is None or reason:
                 verdict = self._none(reason)
             else:
                 of_alone = evaluator.rows(lone, evaluator.test, for_interval=True)
                 with evaluator.isolated(lone, network):
                     verdict = self._compared(of_alone, together)
-            sites = list(self._at_sites(at_site))
-        return msgspec.structs.replace(verdict, batches=alone.batches, best_batches=alone.best_batches, sites=sites)
+            verdict = self._across_sites(verdict, lone, network, evaluator)
+            if self.settings.run.personal:
+                chosen = self._personal({ALONE: lone, personal.JOINT: network}, alone.batches, evaluator, device)
+                verdict = msgspec.structs.replace(verdict, personal=chosen)
+        return msgspec.structs.replace(verdict, batches=alone.batches, best_batches=alone.best_batches)
+
+    def _across_sites(self, verdict: Verdict, lone: nn.Module, joint: nn.Module, evaluator: TaskEvaluator) -> Verdict:
+        """The verdict with both models at each site of this machine."""
+        others: list[tuple[Rows, Rows]] = []
+
+        def at_site(settings: Experiment) -> tuple[int, list[float]]:
+            at = TaskEvaluator(settings)
+            if not len(at.test):
+                return 0, []
+            is_pooled = self.settings.run.personal and settings.data.folder != self.settings.data.folder
+            pair = at.rows(lone, at.test, is_pooled), at.rows(joint, at.test, is_pooled)
+            others.extend([pair] if is_pooled else [])
+            return len(at.test), [comparison.ranking(rows)[1].value for rows in pair]
+
+        sites = list(self._at_sites(at_site))
+        with evaluator.isolated(lone, joint):
+            elsewhere = comparison.pooled(others, self._tick)
+        return msgspec.structs.replace(verdict, sites=sites, elsewhere=_if_any(elsewhere))
+
+    def _personal(
+        self, models: dict[str, nn.Module], batches: int, evaluator: TaskEvaluator, device: torch.device
+    ) -> Personal:
+        """Choose, save and test the personal model; `models` has the lone and the joint one."""
+        valid = personal.own_cases(self.settings, self.shard, evaluator.valid) if evaluator.valid else None
+        with contextlib.ExitStack() as stack:
+            if valid:
+                more = self._candidates(models, batches, valid, evaluator, device)
+                models = models | {name: stack.enter_context(evaluating(network)) for name, network in more}
+            try:
+                rows = {
+                    name: evaluator.rows(model, valid, for_interval=True) for name, model in models.items() if valid
+                }
+                with evaluator.isolated(*models.values()):
+                    record = personal.record_of(rows, self._tick)
+            except UsageError as error:
+                record = Personal(ALONE, why_not=f"on the validation data {str(error).splitlines()[0]}")
+            self._save("personal", models[record.chosen], **{own_models.CHOSEN: record.chosen})
+
+            # Only now, after the choice, the test part is read.
+            test = personal.own_cases(self.settings, self.shard, evaluator.test)
+            if not len(test):
+                return record
+            tested = {name: evaluator.rows(models[name], test, True) for name in {ALONE, personal.JOINT, record.chosen}}
+            with evaluator.isolated(*models.values()):
+                gain = comparison.compared(tested[ALONE], tested[record.chosen], self._tick)
+        joint = number(comparison.ranking(tested[personal.JOINT])[1].value)
+        return msgspec.structs.replace(record, gain=_if_any(gain), joint=joint)
+
+    def _candidates(
+        self, models: dict[str, nn.Module], batches: int, valid: Cases, evaluator: TaskEvaluator, device: torch.device
+    ) -> Iterator[tuple[str, nn.Module]]:
+        """Those beside the lone and the joint model."""
+        lone, joint = models[ALONE].state_dict(), models[personal.JOINT].state_dict()
+        tuned = alone_training.learner_with(self.settings, evaluator, device, joint)
+        validate = functools.partial(evaluator.validate, cases=valid)
+        try:
+            alone_training.fine_tune(self.settings, self.worker, self.shard, tuned, batches, validate, self.progress)
+            yield personal.FINE_TUNED, tuned.modules[CLASSIFIER]
+        except DivergedError:
+            user_code.warn("the fine-tuning has diverged, and is no candidate for the personal model")
+        blend = alone_training.learner_with(self.settings, evaluator, device, personal.blended(lone, joint))
+        yield personal.BLEND, blend.modules[CLASSIFIER]
+
+    def _save(self, name: own_models.Own, network: nn.Module, **values: str) -> None:
+        tensors = {f"{CLASSIFIER}.{key}": tensor for key, tensor in network.state_dict().items()}
+        try:
+            own_models.save(self.home, name, self.step, tensors, **values)
+        except UsageError as error:
+            own_models.remove(self.home, name)
+            user_code.warn(f"the model {name} is not saved: {error}")
+
+    def _tick(self) -> None:
+        self.progress(1.0)
 
     def _at_sites(self, measure: Callable[[Experiment], tuple[int, list[float]]]) -> Iterator[AtSite]:
         """Both models on each site's test data; `measure` gives the number of cases, and their values if any."""
@@ -160,40 +235,10 @@ class Judge:
 
     def _compared(self, alone: Rows, together: Rows) -> Verdict:
         """The verdict by the metric that ranks."""
-        if reason := _unfit(alone, "alone"):
-            return self._none(reason)
-        (name, first), (_, second) = (next(iter(rows.statistics.items())) for rows in (alone, together))
-        if not metrics.is_custom(name):
-            assert alone.answers is not None and together.answers is not None, "the other metrics are of classifiers"
+        if comparison.ranking(alone)[0] == comparison.ACCURACY and alone.answers and together.answers:
             return self._by_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
-
-        kind, patients = metrics.kind_of(name), alone.cases.patients
-        assert not isinstance(first, BatchMean) and not isinstance(second, BatchMean), "`_unfit` has checked both"
-        if isinstance(first, PerCase) and isinstance(second, PerCase):
-            # A case that is left out on one side only would make the two means those of different cases.
-            is_kept = ~np.isnan(first.values + second.values)
-            if not is_kept.any():
-                return self._none(f"no test case has a value of {kind.word} with both models; look at your function")
-            first, second, patients = PerCase(first.values[is_kept]), PerCase(second.values[is_kept]), patients[is_kept]
-            interval = paired.of_means(first.values[None], second.values[None], patients)
-        else:
-            interval = paired.of_wholes(_whole(first), _whole(second), patients, lambda: self.progress(1.0))
-        # A difference of shares lies between -1 and 1.
-        are_shares = all(isinstance(one, PerCase) and np.isin(one.values, (0, 1)).all() for one in (first, second))
-        bound = 1.0 if are_shares else LARGEST
-        overall = Comparison(
-            samples=len(patients),
-            alone=first.value,
-            together=second.value,
-            low=max(-bound, interval.low),
-            high=min(bound, interval.high),
-            metric=kind.word,
-            better=kind.better,
-            patients=len(np.unique(patients)),
-            left_out=len(alone.cases) - len(patients),
-            doubt=interval.doubt,
-        )
-        return Verdict(step=self.step, overall=overall)
+        found = comparison.compared(alone, together, self._tick)
+        return self._none(found) if isinstance(found, str) else Verdict(step=self.step, overall=found)
 
     def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
         """The verdict of the answers to the cases, bool `(seeds, n)`."""
@@ -207,10 +252,14 @@ class Judge:
         is_own, own = self.shard.holds(len(names))[labels], None
         if is_own.any() and not is_own.all():
             own = of_accuracies(alone[:, is_own], together[:, is_own], cases.patients[is_own])
+        unseen = None
+        if self.settings.run.personal and not is_own.all():
+            unseen = of_accuracies(alone[:, ~is_own], together[:, ~is_own], cases.patients[~is_own])
         return Verdict(
             step=self.step,
             overall=of_accuracies(alone, together, cases.patients),
             own=own,
+            unseen=unseen,
             classes=[OfClass(*row) for row in zip(names, trained, tested, *accuracies, strict=True)],
             seeds=len(alone),
         )
@@ -219,32 +268,5 @@ class Judge:
         return Verdict(step=self.step, why_not=reason)
 
 
-def of_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray) -> Comparison:
-    """Compare two classifiers by the cases that each gets right, bool `(seeds, n)`."""
-    interval = paired.of_means(alone, together, patients)
-    return Comparison(
-        samples=len(patients),
-        alone=float(alone.mean()),
-        together=float(together.mean()),
-        low=max(-1.0, interval.low),
-        high=min(1.0, interval.high),
-        patients=len(np.unique(patients)),
-        doubt=interval.doubt,
-    )
-
-
-def _unfit(rows: Rows, side: str) -> str:
-    """Why the metric that ranks allows no verdict; "" where it does."""
-    name, statistic = next(iter(rows.statistics.items()))
-    word = metrics.kind_of(name).word
-    if isinstance(statistic, BatchMean):
-        return f"{word} is a mean of batches, because {statistic.why}"
-    if not abs(statistic.value) < math.sqrt(LARGEST):
-        return f"{word} {side} is {statistic.value:g} on the test data, which may have too few events for it"
-    return ""
-
-
-def _whole(statistic: PerCase | WholeSet) -> WholeSet:
-    if isinstance(statistic, WholeSet):
-        return statistic
-    return WholeSet(statistic.value, lambda places: PerCase(statistic.values[places]).value)
+def _if_any(found: Comparison | str) -> Comparison | None:
+    return None if isinstance(found, str) else found

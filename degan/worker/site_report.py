@@ -82,5 +82,5 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         else None,
         metrics={f"{line.get('metric')} at the best step": line for line in at_best}
         | {str(line.get("metric")): line for line in figures},
-        verdict=msgspec.structs.replace(found, classes=[], sites=[]) if found and found.step == step else None,
+        verdict=found.as_shared() if found and found.step == step else None,
     )

@@ -15,7 +15,7 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import conditional
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
-from degan.reports import verdict_text
+from degan.reports import model_advice, verdict_text
 from degan.runtime import baseline
 from degan.storage.runs import choice
 from degan.storage.runs import verdict as record
@@ -52,16 +52,20 @@ def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Sign
     console.record_activity("baseline")
     try:
         verdict = _judge(setup, home, step, progress)
-        for line in [
-            *verdict_text.cautions({verdict_text.ME: verdict}),
-            verdict_text.sentence({verdict_text.ME: verdict}),
-        ]:
-            console.log(line)
+        say(verdict, console)
         record.write(home, verdict)
     except (_StoppedError, UsageError, OSError) as error:
         console.warn(f"no verdict was saved: {error}; `degan evaluate {run} --baseline` computes it")
     finally:
         console.record_activity(None)
+
+
+def say(verdict: Verdict, console: Console) -> None:
+    """Log a worker's verdict, and which model it should use."""
+    mine = {verdict_text.ME: verdict}
+    lines = [*verdict_text.cautions(mine), verdict_text.sentence(mine), *model_advice.notes(mine)]
+    for line in filter(None, [*lines, model_advice.sentence(mine)]):
+        console.log(line)
 
 
 def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None]) -> Verdict:

@@ -29,7 +29,7 @@ def verdict(folder: Path, log: Log) -> None:
         return
     run = glance(folder)
     if final := {worker: each for worker, each in verdicts.items() if each.step == run.planned_steps}:
-        log.log(verdict_text.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
+        log.log(model_advice.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
 
 
 def compare(folders: Sequence[Path], page: Path, log: Log) -> None:

@@ -5,16 +5,42 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import PurePath
 
-from degan.reports import verdict_text
+from degan.reports import model_advice, verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.text import DASH, count, percent
 from degan.reports.verdict_text import Verdicts
 from degan.storage.runs.folder import Run
+from degan.storage.runs.verdict import Comparison
 
 # Workers whose rows are on the first screen.
 SHOWN = 4
 TONES = {"gain": "good", "loss": "bad", "unclear": "soft"}
+
+
+def advice(run: Run) -> list[Block]:
+    """Which model to use for what, where workers have personal models."""
+    verdicts = _by_name(run)
+    if not (sentence := model_advice.sentence(verdicts)):
+        return []
+    head = (*model_advice.HEAD, f"difference{_unit(verdicts)} ({verdict_text.INTERVAL})")
+
+    def rows(some: Verdicts) -> list[Row]:
+        return [
+            [
+                Cell(use.title, tip=verdict_text.basis(use.comparison)),
+                use.model,
+                *use.figures,
+                Cell("the same model", css="soft") if use.is_same else _difference(use.comparison),
+            ]
+            for use in model_advice.uses(some)
+        ]
+
+    first, notes = rows(dict(list(verdicts.items())[:SHOWN])), " ".join([*model_advice.notes(verdicts), *_earlier(run)])
+    blocks: list[Block] = [Table(head, first, sentence, notes, "verdict")] if first else [sentence, notes]
+    if len(verdicts) > SHOWN:
+        blocks.append(Fold(f"All {count(len(verdicts))} workers", [Table(head, rows(verdicts), css="verdict")]))
+    return blocks
 
 
 def summary(run: Run) -> list[Block]:
@@ -27,8 +53,7 @@ def summary(run: Run) -> list[Block]:
         return [sentence]
 
     notes = [verdict_text.method(verdicts), *verdict_text.cautions(verdicts), *_earlier(run)]
-    unit = "" if any(verdict.overall and verdict.overall.metric for verdict in verdicts.values()) else " in points"
-    head = "tested on", "alone", "together", f"difference{unit} ({verdict_text.INTERVAL})"
+    head = "tested on", "alone", "together", f"difference{_unit(verdicts)} ({verdict_text.INTERVAL})"
     table = Table(head, list(_rows(first)), sentence, " ".join(notes), "verdict")
     if len(first) == len(verdicts):
         return [table]
@@ -85,7 +110,6 @@ def _by_name(run: Run) -> Verdicts:
 
 def _rows(verdicts: Verdicts) -> Iterator[Row]:
     for title, own, each in verdict_text.rows(verdicts):
-        difference = f"{each.outcome} {verdict_text.change(each)}"
         yield [
             Cell(
                 f"{title}: {own}" if own else title,
@@ -94,8 +118,17 @@ def _rows(verdicts: Verdicts) -> Iterator[Row]:
             ),
             verdict_text.value(each, each.alone),
             verdict_text.value(each, each.together),
-            Cell(difference, is_strong=True, after=f"({verdict_text.interval(each)})", css=TONES[each.outcome]),
+            _difference(each),
         ]
+
+
+def _difference(each: Comparison) -> Cell:
+    text = f"{each.outcome} {verdict_text.change(each)}"
+    return Cell(text, is_strong=True, after=f"({verdict_text.interval(each)})", css=TONES[each.outcome])
+
+
+def _unit(verdicts: Verdicts) -> str:
+    return "" if any(verdict.overall and verdict.overall.metric for verdict in verdicts.values()) else " in points"
 
 
 def _earlier(run: Run) -> Iterator[str]:

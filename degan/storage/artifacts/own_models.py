@@ -10,6 +10,9 @@ import shutil
 from pathlib import Path
 from typing import Any, Literal
 
+import torch
+from safetensors import safe_open
+
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, read_manifest
 from degan.training.learner import State
 
@@ -23,12 +26,16 @@ def save(home: Path, name: Own, step: int, tensors: State, **values: Any) -> Non
 
     Args:
         home: the worker's folder, with the checkpoint of `step`.
-        tensors: by their names in that checkpoint.
+        tensors: by their names in that checkpoint; those that it leaves out, as frozen, are left out here too.
 
     Raises:
         UsageError: it cannot be written.
     """
-    final = read_manifest(Checkpoints(home / "checkpoints", keep=1).path(step))
+    path = Checkpoints(home / "checkpoints", keep=1).path(step)
+    final = read_manifest(path)
+    with safe_open(path / MODEL, "pt") as file:
+        names = file.keys()
+    tensors = {name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in names}
     values = {**final["values"], OF_JOINT: final["files"][MODEL], **values}
     models = Checkpoints(home / name, keep=1, keeps_best=False)
     models.forget_after(step)

@@ -85,7 +85,8 @@ OF_REPORT = {
     "verdict": "verdict",
 }
 OF_PROVENANCE = ("experiment", "terms", "seat", "classes", "models", "is_taken")
-OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds")
+OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
+OF_PERSONAL = ("chosen", "why_not", "gain", "joint")
 OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 
 
@@ -97,8 +98,10 @@ def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     verdict = report.get("verdict") or {}
     yield from _unlisted(report.get("provenance"), OF_PROVENANCE, "provenance")
     yield from _unlisted(verdict, OF_VERDICT, "verdict")
-    for name in ("overall", "own"):
-        yield from _unlisted(verdict.get(name), OF_COMPARISON, "verdict")
+    personal = verdict.get("personal") or {}
+    yield from _unlisted(personal, OF_PERSONAL, "verdict")
+    for comparison in (*(verdict.get(name) for name in ("overall", "own", "unseen")), personal.get("gain")):
+        yield from _unlisted(comparison, OF_COMPARISON, "verdict")
 
 
 def _unlisted(fields: Mapping[str, Any] | None, listed: Collection[str], message: str) -> Iterator[tuple[str, Any]]:

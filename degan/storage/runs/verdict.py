@@ -20,6 +20,8 @@ CONFIDENCE = 0.95
 FEW_SAMPLES = 5
 _MOST_NAMES = 5
 LARGEST = 1e30
+# The candidate for the personal model that is the lone one.
+ALONE = "alone"
 
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 Value = Annotated[float, msgspec.Meta(ge=-LARGEST, le=LARGEST)]
@@ -84,18 +86,40 @@ class AtSite(msgspec.Struct, frozen=True):
     together: Value | None
 
 
+class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The choice of a worker's personal model, and its test.
+
+    Attributes:
+        chosen: the candidate that it is.
+        validation: each candidate's figure on `cases` validation cases; None where it is undefined.
+        why_not: why nothing could be chosen, so that it is the lone model.
+        gain: the lone model and this one, on test samples like the worker's own; None without such.
+        joint: the joint model's figure on the same samples.
+    """
+
+    chosen: Annotated[str, msgspec.Meta(max_length=64)]
+    validation: dict[str, Value | None] = {}
+    cases: Count = 0
+    why_not: str = ""
+    gain: Comparison | None = None
+    joint: Value | None = None
+
+
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """What one worker has gained.
 
     Attributes:
         step: of the model that was judged.
-        why_not: why there is no verdict, and what to do about it; all below is then empty.
+        why_not: why there is no verdict, and what to do about it; of all below only `personal` may be there then.
         overall: on all test samples.
         own: on the test samples of the classes that the worker trains on; None where these are all or none.
         batches: of a classifier's training alone; None for a GAN.
         seeds: how many trainings each accuracy is the mean of.
         best_batches: after how many the model alone was best on the validation data; None where its last one counts.
         sites: both models at each site, where all sites are on one machine.
+        personal: with `run.personal`, as the next two.
+        unseen: on the test samples of the classes that the worker does not train on; None where there are none.
+        elsewhere: on the test samples of the other sites, where all are on one machine.
     """
 
     step: Count
@@ -107,6 +131,14 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     seeds: Count = 1
     best_batches: Count | None = None
     sites: list[AtSite] = []
+    personal: Personal | None = None
+    unseen: Comparison | None = None
+    elsewhere: Comparison | None = None
+
+    def as_shared(self) -> Verdict:
+        """As it goes to the organiser of a study: without the rows of classes and sites, and the validation figures."""
+        personal = self.personal and msgspec.structs.replace(self.personal, validation={}, cases=0)
+        return msgspec.structs.replace(self, classes=[], sites=[], personal=personal, elsewhere=None)
 
 
 def write(home: Path, verdict: Verdict) -> None:

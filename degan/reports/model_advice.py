@@ -1,0 +1,119 @@
+"""Which model a worker should use for what: the table and the sentences that the report and the terminal share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from degan.reports import verdict_text
+from degan.reports.text import DASH, many
+from degan.reports.verdict_text import Verdicts
+from degan.storage.runs.verdict import ALONE, Comparison, Personal, Verdict, listed
+
+HEAD = "tested on", "model", "alone", "this model"
+# What a candidate is, after "the personal model is".
+CANDIDATES = {
+    ALONE: "the lone model",
+    "joint": "the joint model",
+    "fine-tuned": "the joint model, fine-tuned",
+    "blend": "a blend of the lone and the joint model",
+}
+
+
+class Use(NamedTuple):
+    """A row of the table; `is_same` says that the model is the lone one, so that there is no difference to test."""
+
+    title: str
+    model: str
+    comparison: Comparison
+    is_same: bool = False
+
+    @property
+    def figures(self) -> list[str]:
+        return [verdict_text.value(self.comparison, one) for one in (self.comparison.alone, self.comparison.together)]
+
+
+def uses(verdicts: Verdicts) -> Iterator[Use]:
+    """For each worker with a personal model: that on its own data, and the joint one on what it has not seen."""
+    for name, verdict in _personal(verdicts).items():
+        if (personal := verdict.personal) is not None and personal.gain is not None:
+            yield Use(f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE)
+        if verdict.unseen is not None:
+            yield Use(f"{name}, unseen classes", "joint", verdict.unseen)
+        if verdict.elsewhere is not None:
+            yield Use(f"{name}, other sites", "joint", verdict.elsewhere)
+
+
+def sentence(verdicts: Verdicts) -> str:
+    """The advice; "" where no worker has a personal model."""
+    found = _personal(verdicts)
+    if not found:
+        return ""
+    choices = [verdict.personal for verdict in found.values() if verdict.personal]
+    whose, option = ("this site's", "") if list(found) == [verdict_text.ME] else ("a site's", " --worker N")
+    own = f"On {whose} own data, use its personal model (--model personal{option}): {_of_own(choices)}."
+
+    beyond = [one for verdict in found.values() if (one := verdict.elsewhere or verdict.unseen)]
+    if not beyond:
+        return (
+            f"{own} The joint model (--model joint) is meant for other classes and sites; there is no test data of "
+            "such here, so that gain is not measured."
+        )
+    what = "other sites" if any(verdict.elsewhere for verdict in found.values()) else "classes that it has not seen"
+    result = f"against the lone model it was {_outcome(beyond)}"
+    outcomes = [one.outcome for one in beyond]
+    if outcomes.count("gain") > outcomes.count("loss"):
+        return f"{own} On {what}, use the joint model (--model joint): {result}."
+    return f"{own} On {what} the joint model (--model joint) has not proved better: {result}."
+
+
+def notes(verdicts: Verdicts) -> list[str]:
+    """How the models were chosen, and where they could not be."""
+    found = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
+    reasons: dict[str, list[str]] = {}
+    for name, personal in found.items():
+        if personal.why_not:
+            reasons.setdefault(personal.why_not, []).append(name)
+    lines = [f"The personal model of {listed(names)} is the lone one, because {why}." for why, names in reasons.items()]
+    if any(not personal.why_not for personal in found.values()):
+        lines.insert(0, "A personal model is chosen on validation data; the lone model stays unless another is ahead.")
+    return lines
+
+
+def for_terminal(verdicts: Verdicts) -> str:
+    """The verdicts, and after them the advice."""
+    table = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
+    for use in uses(dict(list(verdicts.items())[: verdict_text.MOST_WORKERS])):
+        each = use.comparison
+        difference = (verdict_text.change(each), verdict_text.interval(each), each.outcome)
+        table.append((use.title, use.model, *use.figures, *((DASH, DASH, "same") if use.is_same else difference)))
+    advice = [*verdict_text.aligned(table), *map(verdict_text.wrapped, [*notes(verdicts), sentence(verdicts)])]
+    return "\n".join([verdict_text.for_terminal(verdicts), *(["", *advice] if _personal(verdicts) else [])])
+
+
+def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
+    return {name: verdict for name, verdict in verdicts.items() if verdict.personal}
+
+
+def _of_own(choices: list[Personal]) -> str:
+    if len(choices) == 1:
+        chosen, gain = choices[0].chosen, choices[0].gain
+        text = f"it is {CANDIDATES.get(chosen, 'a mixture of the lone and the joint model')}"
+        return text if chosen == ALONE or gain is None else f"{text}, and was {_outcome([gain])}"
+
+    kept = sum(one.chosen == ALONE for one in choices)
+    tested = [one.gain for one in choices if one.gain and one.chosen != ALONE]
+    parts = [f"it is the lone model for {many(kept, 'worker')}"] if kept else []
+    parts += [f"against the lone model it was {verdict_text.tally(tested)}"] if tested else []
+    return "; ".join(parts) or "there is no test data to measure it on"
+
+
+def _outcome(comparisons: list[Comparison]) -> str:
+    if len(comparisons) > 1:
+        return verdict_text.tally(comparisons)
+    (each,) = comparisons
+    alone, other = (verdict_text.value(each, one) for one in (each.alone, each.together))
+    return (
+        f"{verdict_text.WORDS[each.outcome]} ({verdict_text.word(each)} {other} against {alone} alone, "
+        f"{verdict_text.INTERVAL} of the difference {verdict_text.interval(each)})"
+    )

@@ -1,0 +1,93 @@
+"""A worker's personal model: the candidate that is best on validation data like its own.
+
+| candidate | is |
+| --- | --- |
+| `alone` | the model of `degan.runtime.alone_training` |
+| `joint` | the run's final model |
+| `fine-tuned` | the joint model after a short training on the worker's data |
+| `blend` | the mean of the weights of the lone model and the joint one |
+
+All are the same network, so a personal model is used and exported as any other. A small validation part often prefers
+a worse model by chance, so the lone model stays unless another is ahead by about one standard error of the paired
+difference. `benchmarks/personal.py` measures this rule.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+
+import numpy as np
+import torch
+
+from degan.data.shard import Shard
+from degan.metrics import comparison
+from degan.metrics.rows import Cases, Rows
+from degan.settings.schema.data import All, Iid, People
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import metrics
+from degan.storage.runs.records import number
+from degan.storage.runs.verdict import ALONE, Personal
+
+JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
+# The lead that a candidate needs, as a share of the margin of the 95% interval.
+LEAD = 0.5
+NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
+
+
+def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None, lead: float = LEAD) -> str:
+    """The best candidate among those that are clearly ahead of the lone model, or else that.
+
+    Args:
+        rows: of each candidate on the same validation cases.
+        tick: as of `degan.metrics.paired.of_wholes`.
+    """
+    name, _ = comparison.ranking(rows[ALONE])
+    sign = 1 if metrics.kind_of(name).better == "higher" else -1
+    scores = {candidate: sign * comparison.ranking(one)[1].value for candidate, one in rows.items()}
+    ahead = [candidate for candidate, score in scores.items() if math.isfinite(score) and score > scores[ALONE]]
+    for candidate in sorted(ahead, key=lambda candidate: -scores[candidate]):
+        found = comparison.compared(rows[ALONE], rows[candidate], tick)
+        if isinstance(found, str) or found.doubt:
+            continue
+        if sign * (found.low + found.high) >= lead * (found.high - found.low):
+            return candidate
+    return ALONE
+
+
+def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
+    """The choice among these validation rows, which may be none, with what it rests on."""
+    if not rows:
+        return Personal(ALONE, why_not=NO_VALIDATION)
+    values = {candidate: number(comparison.ranking(one)[1].value) for candidate, one in rows.items()}
+    reason = comparison.unfit(rows[ALONE], "alone", "validation")
+    return Personal(ALONE if reason else choose(rows, tick), values, len(rows[ALONE].cases), reason)
+
+
+def blended(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """The mean of two models' tensors; counts, indices and what is no tensor are those of the first."""
+
+    def mean(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
+        has_mean = isinstance(one, torch.Tensor) and (one.is_floating_point() or one.is_complex())
+        return (one + other.to(one.device)) / 2 if has_mean and not torch.equal(one, other.to(one.device)) else one
+
+    return {name: mean(tensor, second[name]) for name, tensor in first.items()}
+
+
+def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
+    """Those of some held-out cases that stand for a worker's own data.
+
+    A site's are all its own. Where one dataset is dealt to the workers, they are those of the worker's writers or
+    users, or else the first cases of each class, in the proportions in which the worker holds the classes.
+    """
+    if not settings.deals_samples or isinstance(settings.data.split, Iid | All) or not len(cases):
+        return cases
+    source, people = shard.source, cases.source.people
+    if isinstance(settings.data.split, People) and people is not None:
+        return Cases(cases.source, cases.numbers[np.isin(people[cases.numbers], shard.groups)])
+
+    classes, labels = len(source.classes), cases.labels
+    shares = np.bincount(shard.labels, minlength=classes) / np.bincount(source.labels, minlength=classes).clip(1)
+    wanted = np.round(np.bincount(labels, minlength=classes) * shares / shares.max()).astype(int)
+    places = np.concatenate([np.flatnonzero(labels == label)[:count] for label, count in enumerate(wanted)])
+    return cases if len(places) == len(cases) else Cases(cases.source, cases.numbers[np.sort(places)])
