@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.reports import compare_page, run_page, verdict_text
+from degan.reports import compare_page, model_advice, run_page, verdict_text
 from degan.storage.runs.folder import METRICS, STATS, glance, read_verdicts, worker_folders
 from degan.utils.logs import Log
 from launch.interrupts import Interrupted, raising

@@ -153,7 +153,13 @@ MUTANTS = (
         "",
         "tests/degan/storage/artifacts/test_checkpoints.py::test_a_checkpoint_is_readable_as_the_umask_has_it",
     ),
-    Mutant("generate in training mode", REBUILDING, "(network, latent).eval()", "(network, latent).train()", GENERATED),
+    Mutant(
+        "generate in training mode",
+        "degan/storage/artifacts/rebuilding.py",
+        "(network, latent).eval()",
+        "(network, latent).train()",
+        GENERATED,
+    ),
     Mutant("the best checkpoint is the worst", CHECKPOINTS, "return min(scores,", "return max(scores,", GENERATED),
     Mutant(
         "the best of the steps that are lived again stays",
