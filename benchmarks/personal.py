@@ -1,11 +1,11 @@
 """Alone, joint and personal: what the personal model is worth on each site's own test data.
 
-    DEGAN_TEST_DATA=DIR python -m benchmarks.personal [--tasks heart,pairs,dirichlet] [--seeds 1,2,3,4,5] [--results FILE]
+    DEGAN_TEST_DATA=DIR python -m benchmarks.personal [--tasks heart,pairs] [--seeds 1,2,3] [--results FILE]
 
 | task | sites | model |
 | --- | --- | --- |
 | `heart` | the four hospitals of `DIR/heart`, as in `benchmarks/heart.py` | logistic regression, FedAvg |
-| `pairs`, `dirichlet` | `DIR/blood-cells`, dealt to four folders: two classes each, or by Dirichlet 0.3 | the pretrained classifier |
+| `pairs`, `dirichlet` | `DIR/blood-cells` in four folders: two classes each, or Dirichlet 0.3 | pretrained |
 | `pairs-cnn`, `dirichlet-cnn` | the same | a small CNN from scratch, FedAvg |
 
 Every accuracy of a verdict must equal scikit-learn's on the outputs of the stored model. The personal model must be no
@@ -60,12 +60,14 @@ def deal(cells: Path, folder: Path, task: str, seed: int) -> list[str]:
     return [str(folder / f"site{site}") for site in range(SITES)]
 
 
+def is_right(outputs: torch.Tensor, targets: torch.Tensor) -> dict[str, torch.Tensor]:
+    return {"accuracy": ((outputs > 0) == targets).float()}
+
+
 def train(task: str, seed: int, data: Path, out: Path) -> degan.Run:
     parts: dict[str, Any] = {}
     if task == "heart":
-        parts = {name: getattr(heart_task, name) for name in ("model", "loss", "metrics")} | {
-            "data": heart_task.dataset
-        }
+        parts = {"model": heart_task.model, "loss": heart_task.loss, "metrics": is_right, "data": heart_task.dataset}
         settings: dict[str, Any] = {
             "data": {"root": [str(data / "heart" / site) for site in heart.SITES], "batch_size": heart.BATCH_SIZE},
             "optimiser": {"algorithm": "sgd", "lr": 0.01},

@@ -40,6 +40,10 @@ def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) 
     if reason := unfit(other, "together") or unfit(alone, "alone"):
         return reason
     name, first = ranking(alone)
+    if other is alone:
+        kind, counts = metrics.kind_of(name), alone.cases.counts
+        word = "" if name == ACCURACY else kind.word
+        return Comparison(counts["cases"], first.value, first.value, 0.0, 0.0, word, kind.better, counts["patients"])
     return _of_statistics(name, first, ranking(other)[1], alone.cases.patients, tick)
 
 

@@ -39,6 +39,7 @@ from degan.storage.runs.folder import (
     worker_folders,
 )
 from degan.storage.runs.lines import parse, read_lines, read_object
+from degan.storage.runs.model_names import OWN
 from degan.storage.runs.records import whole
 from degan.utils.atomic import beside, move_over
 from degan.utils.console import as_line
@@ -238,7 +239,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
         # The process of the `pid` file runs on another folder.
-        if path.name not in ("pid", CHECKPOINTS):
+        if path.name not in ("pid", CHECKPOINTS) and (has_checkpoints or path.name not in OWN):
             _copy(path, target / path.name)
     _end_with_a_line(target / STATS)
     if not has_checkpoints or not (home / CHECKPOINTS).is_dir():

@@ -11,18 +11,23 @@ from degan.errors import UsageError
 from degan.settings import parse
 from degan.storage.runs.audit_log import Record
 from degan.storage.runs.folder import SENT, SETTINGS
+from degan.storage.runs.model_names import OWN
 from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 
 
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
-    """The files and folders that are sent, and the files that stay; all relative to `folder`.
+    """The files and folders that are sent, and the real images that stay; all relative to `folder`.
+
+    A worker's lone and personal models always stay.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
     """
     keeps_images = not real_images and _has_own_data(folder)
     sent, kept = list[Path](), list[Path]()
-    for home, _, names in os.walk(folder):
+    for home, inner, names in os.walk(folder):
+        if Path(home).parent == folder:
+            inner[:] = [name for name in inner if name not in OWN]
         sent.append(Path(home).relative_to(folder))
         for name in sorted(Path(home, name).relative_to(folder) for name in names):
             (kept if keeps_images and kind_of_file(name) == "real_images" else sent).append(name)

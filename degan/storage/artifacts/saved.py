@@ -85,7 +85,7 @@ class Saved:
 
         workers = range(settings.workers) if worker is None else (worker,)
         homes = {number: run / f"w{number}" for number in workers}
-        if stored in ("personal", "alone") and worker is None:
+        if stored in model_names.OWN and worker is None:
             _check_one_owner(run, stored, [number for number, home in homes.items() if (home / stored).is_dir()])
         for number, home in homes.items():
             if (saved := cls._stored(settings.at_site(number), number, home, stored)) is not None:
@@ -104,7 +104,7 @@ class Saved:
 
     @classmethod
     def _stored(cls, settings: Experiment, worker: int, home: Path, name: Name | None) -> Saved | None:
-        if name in ("personal", "alone"):
+        if name is not None and name in model_names.OWN:
             checkpoints = Checkpoints(home / name, keep=1)
             own = checkpoints.load(checkpoints.steps()[-1]) if checkpoints.steps() else None
             if own is None or not own_models.is_current(home, own):
@@ -310,6 +310,9 @@ def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name)
     record = verdict.read(run / f"w{worker or 0}")
     if record is not None and record.why_not and record.batches is None and settings.run.personal:
         return record.why_not
+    if record is not None and record.batches is not None and not any(run.glob(f"w*/{name}")):
+        if name == "alone" or record.personal:
+            return f"it stays on the worker's host; use it there, or make it again by degan evaluate {run} --baseline"
     command = f"degan evaluate {run} --baseline" + " --set run.personal=true" * (name == "personal")
     if any(run.glob(f"w{'[0-9]*' if worker is None else worker}/{name}/[0-9]*")):
         return f"the run has trained on since it was made; {command} makes it again"

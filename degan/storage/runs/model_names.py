@@ -24,6 +24,8 @@ from degan.settings.schema.modes.one_shot import OneShot
 
 Name = Literal["joint", "best", "personal", "alone", "mixture", "student"]
 NAMES: tuple[Name, ...] = get_args(Name)
+# These never leave their worker. Each has a folder of its name there.
+OWN = ("personal", "alone")
 
 
 def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> None:
@@ -63,4 +65,4 @@ def resolved(settings: Experiment, name: Name | None) -> Name | None:
         return "mixture" if isinstance(settings.mode, Cellular) else usual(settings)
     if name == "student" and not isinstance(settings.mode, OneShot):
         raise UsageError("only a run with mode.name: one_shot has a student; use --model joint")
-    return None if name in ("personal", "alone") and trains_alone(settings) else name
+    return None if name in OWN and trains_alone(settings) else name
