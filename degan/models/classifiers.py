@@ -16,6 +16,7 @@ Layers are named and drawn in a fixed order, so the same seed gives the same wei
   changes its shape, and `norm: group` (Wu and He, "Group Normalization", ECCV 2018), which keeps no statistics of a
   worker's own data. Depths 10, 18 and 34 are their networks of four stages, whose shortcuts are normalised too, behind
   the same 3 x 3 convolution.
+* `pretrained`: see `degan.models.backbone`.
 * `mlp`: two dense layers with ReLU between them; also for points.
 * `logistic`: one dense layer; also for points.
 * `matrix_factorisation`: the mean, the biases of a user and of a film, and the product of their factors, in stars.
@@ -36,6 +37,7 @@ from torch.nn.utils.fusion import fuse_conv_bn_eval
 
 from degan.errors import SettingsError
 from degan.models import custom, size
+from degan.models.backbone import PretrainedNetwork
 from degan.models.weights import start_uniform
 from degan.settings.schema.models import (
     AnyClassifier,
@@ -46,6 +48,7 @@ from degan.settings.schema.models import (
     MlpClassifier,
     OwnClassifier,
     OwnTask,
+    Pretrained,
     Resnet,
 )
 
@@ -220,6 +223,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int) 
     Raises:
         SettingsError: the classifier does not support samples of this shape, or there is only one class.
         UsageError: an own network fails, or gives another shape.
+        WeightsError: the pretrained weights cannot be had.
     """
     name, shape = str(settings.__struct_config__.tag), tuple(sample_shape)
     if isinstance(settings, OwnTask) or isinstance(settings, OwnClassifier) and not shape:
@@ -244,6 +248,12 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int) 
     if isinstance(settings, Resnet) and settings.depth in FOUR_STAGES and max(shape[1:]) < 9:
         # One pixel is left of 8, of which BatchNorm cannot take a variance in a batch of one.
         raise SettingsError(f"classifier.image_size: depth {settings.depth} halves an image three times; use 9 or more")
+    if isinstance(settings, Pretrained):
+        if shape[0] not in (1, 3):
+            raise SettingsError(
+                f"classifier.name: {name} needs grey or colour images, but these have {shape[0]} channels"
+            )
+        return PretrainedNetwork(classes, settings.fine_tune).read(settings.features)
     if len(shape) == 3:
         size.check(lambda: [_network(settings, shape, classes)], shape, f"classifier.name: {name}")
     network = _network(settings, shape, classes)

@@ -24,7 +24,17 @@ from typing import Any
 
 from degan.settings.schema.data import OF_SITES
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import AnyOwn, Dcgan, Degan, Lsgan, OwnTask, Projected, ResnetGan
+from degan.settings.schema.models import (
+    AnyOwn,
+    Dcgan,
+    Degan,
+    Lsgan,
+    OwnClassifier,
+    OwnTask,
+    Pretrained,
+    Projected,
+    ResnetGan,
+)
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
@@ -168,6 +178,8 @@ def _networks(settings: Experiment) -> str:
     shared = ", ".join(network for network in networks if not _is_local(settings, network)) or "none"
     if isinstance(settings.classifier, OwnTask):
         shared = shared.replace("classifier", "model, without its frozen parameters")
+    if settings.is_discriminant:
+        shared = shared.replace("classifier", "the classifier's head")
     return f"{shared}; not {', '.join(settings.keep_local)}" if settings.keep_local else shared
 
 
@@ -233,6 +245,28 @@ def _bundle(settings: Experiment) -> list[str]:
         return ["once, the weights of the generator that it has trained"]
     has_generator = isinstance(mode, OneShot) and mode.has_generators
     return [f"once, {_trained(settings)[0]}", *(["a generator that it has trained on its data"] * has_generator)]
+
+
+def _may_sum(settings: Experiment) -> bool:
+    """Whether the workers may take a sum over all sites; the settings do not tell which layers a custom model has."""
+    if isinstance(settings.classifier, Pretrained):
+        return _has_peers(settings) and not settings.init_from
+    return (
+        _has_peers(settings) and isinstance(settings.classifier, OwnClassifier | OwnTask) and not settings.why_no_sums
+    )
+
+
+def _sums(settings: Experiment) -> list[str]:
+    passed_on = "; the total of all sites" + ", and the sums of other sites" * isinstance(settings.mode, Gossip)
+    if isinstance(settings.classifier, Pretrained):
+        return [
+            "once, how many images of each class it has, the sum of their pretrained features by class, and the second "
+            f"moment of all features (a class with one image gives away that image's features){passed_on}"
+        ]
+    return [
+        "if the model has a degan.Standardise layer, once, the count, the sum and the sum of squares of each input"
+        + passed_on
+    ]
 
 
 def _leaves_final(settings: Experiment) -> bool:
@@ -384,6 +418,15 @@ KINDS = (
         _sends_histogram,
     ),
     Kind(
+        ("sums",),
+        "once, before training: of a pretrained classifier, the number of images and the sum of their features by "
+        "class, and the second moment of all features; of `degan.Standardise`, the count, the sum and the sum of "
+        "squares of each input; and the total of all sites",
+        "`classifier.name: pretrained`; a custom model with `degan.Standardise`",
+        _may_sum,
+        details=_sums,
+    ),
+    Kind(
         ("summary",),
         "which classes it has, the mean and standard deviation of each colour channel, and its classifier's accuracy",
         "one shot",
@@ -492,7 +535,7 @@ KINDS = (
     ),
     Kind(
         ("run_folder",),
-        "the run folder: checkpoints, logs, losses, metrics, class counts, generated images",
+        "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images",
         "`degan hosts`, `degan collect`",
         lambda settings: False,
         reader=Reader.LAUNCHER,
@@ -543,6 +586,8 @@ def disclosure(settings: Experiment) -> list[str]:
     lines += [_retention(settings)] if _is_site(settings) else []
     if settings.mode.is_own:
         return [*lines, f"degan sends no sample and no label; the code of {settings.mode.algorithm} fills its vectors."]
+    if isinstance(settings.classifier, Pretrained) and is_sent(settings, "sums"):
+        return [*lines, "No image leaves this site, but the sums of a class with few images show their features."]
     return [*lines, "No sample and no label leaves this site."]
 
 

@@ -1,0 +1,67 @@
+"""A linear discriminant from sums that add up over sites.
+
+The sums of some samples are one float64 vector: the count of each class, the sum of each class's features, and the
+upper triangle of the second moment of all features. The classes share one covariance, which is shrunk towards a
+multiple of the identity.
+
+Invariant: the head of the sum of the sites' vectors is scikit-learn's `LinearDiscriminantAnalysis(solver="lsqr",
+shrinkage=s)` of the pooled features, up to a term that all logits of a sample have in common.
+
+Source: Friedman, "Regularized Discriminant Analysis" (JASA 1989), for the shrinkage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+# How far the logit of a class without samples is below the mean of the others.
+ABSENT = 100.0
+# A variance within the classes below this share of the features' mean square is rounding.
+ROUNDING = 1e-12
+
+
+def size_of(classes: int, features: int) -> int:
+    """The number of values of the sums."""
+    return classes * (1 + features) + features * (features + 1) // 2
+
+
+def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, features: int) -> np.ndarray:
+    """The sums of batches of features (n, features) and labels (n,)."""
+    counts, totals, moment = np.zeros(classes), np.zeros((classes, features)), np.zeros((features, features))
+    for rows, labels in batches:
+        # In float32 the covariance would be lost beside the square of the mean.
+        rows = rows.astype(np.float64)
+        counts += np.bincount(labels, minlength=classes)
+        np.add.at(totals, labels, rows)
+        moment += rows.T @ rows
+    return np.concatenate([counts, totals.ravel(), moment[np.triu_indices(features)]])
+
+
+def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> tuple[np.ndarray, np.ndarray]:
+    """The weight (classes, features) and the bias (classes,), float64. A class without samples is never predicted."""
+    counts, totals, triangle = np.split(sums, [classes, classes * (1 + features)])
+    is_held = counts > 0
+    counts, totals = counts[is_held], totals.reshape(classes, features)[is_held]
+    moment = np.zeros((features, features))
+    moment[np.triu_indices(features)] = triangle
+    moment += np.triu(moment, 1).T
+
+    priors, means = counts / counts.sum(), totals / counts[:, None]
+    centre = priors @ means
+    covariance = (moment - means.T @ totals) / counts.sum()
+    variance, square = np.trace(covariance) / features, np.trace(moment) / counts.sum() / features
+    if variance > ROUNDING * square:
+        covariance = (1 - shrinkage) * covariance + shrinkage * variance * np.eye(features)
+    else:
+        # With one sample of each class the nearest one decides.
+        covariance = (priors @ np.square(means - centre).mean(axis=1) or 1.0) * np.eye(features)
+
+    # Centred, so that the logits have no large common part for float32 to round.
+    held_weight = np.linalg.solve(covariance, (means - centre).T).T
+    held_bias = np.log(priors) - (held_weight * (means + centre)).sum(axis=1) / 2
+    # The weights' mean is zero, so the largest logit of any sample is at least the biases' mean.
+    weight, bias = np.zeros((classes, features)), np.full(classes, priors @ held_bias - ABSENT)
+    weight[is_held], bias[is_held] = held_weight, held_bias
+    return weight, bias

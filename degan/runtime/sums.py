@@ -1,0 +1,189 @@
+"""A sum over all sites, before the first step: each worker has a term, and all get the same total.
+
+    offer     before the rendezvous: our term -> our board; after a resume the total that we have
+    gather    after it: the terms of all, added in the order of the workers; or a peer's total -> our board and folder
+
+A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
+the terms on. A worker that comes late or again takes the total that the others have.
+
+What always holds: a total has exactly one term of every seat. Without one nobody trains: a worker waits, says for
+whom, and ends with an error at its deadline. Terms and totals are float64, and travel bit for bit.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from degan.errors import UsageError
+from degan.runtime.connect import begin_with, fingerprint
+from degan.runtime.context import Context
+from degan.runtime.final_model import StopRequestedError
+from degan.settings.schema.modes.gossip import Gossip
+from degan.storage.runs.provenance import seats_of
+from degan.training.summed import Summed, Total, digest_of
+from peers.bus.door import Bus
+from peers.errors import AbsentError, BusError, MessageError
+from peers.session.meet import Start
+from peers.session.states import fetch_state, layout_of, post_state
+from peers.types import Sought
+
+# The board of the total. That of a term has the number of its worker behind a dot.
+BOARD = "sums"
+VECTOR = "values"
+FIRST_POLL_S, LAST_POLL_S = 0.01, 0.5
+FIRST_LINE_S, LAST_LINE_S = 5.0, 600.0
+
+
+class SumOverSites:
+    """One worker's part. Only the main thread calls it.
+
+    Args:
+        agreed: the values on which all workers agree; a term of other ones is never read.
+        summed: has this worker's term, and takes the total.
+    """
+
+    def __init__(self, context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
+        assert summed.term is not None, "there is something to add"
+        self._context, self._bus, self._summed, self._own = context, bus, summed, summed.term
+        self._seats = seats_of(context.settings)
+        self._layout = layout_of(fingerprint(agreed), {VECTOR: 2 * self._own.size})
+        self._terms = {bus.worker: self._own}
+        self._total: Total | None = None
+
+        self._sees_all = sum(map(len, bus.servers)) == len(self._seats) - 1
+        self._passes_on = isinstance(context.settings.mode, Gossip)
+        self._incarnations: dict[int, str] = {}
+        self._first_beats: dict[str, int] = {}
+
+    def offer(self, is_resumed: bool) -> None:
+        """After the claim of this worker's number. Raises BusError."""
+        home = self._context.home
+        stored = Total.read(home) if is_resumed and home is not None else None
+        if stored is not None and stored.values.shape == self._own.shape:
+            self._total = stored
+            self._post(BOARD, stored.values, {"terms": stored.terms})
+        else:
+            self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
+
+    def gather(self, start: Start, check: Callable[[], None]) -> None:
+        """After the rendezvous: give the total to the network.
+
+        Args:
+            check: called between two looks; raises the failure of another thread.
+
+        Raises:
+            AbsentError: a term has not come in time.
+            StopRequestedError: this worker is asked to end meanwhile.
+            UsageError: a term is not finite, or the total cannot be saved.
+        """
+        if self._total is None:
+            self._incarnations = dict(start.incarnations)
+            self._total = self._await(start.kind == "together", check)
+            self._keep(self._total)
+        self._summed.take(self._total.values)
+
+    def _await(self, begins_together: bool, check: Callable[[], None]) -> Total:
+        context, settings = self._context, self._context.settings
+        # A run that may begin without a site, or waits for each, waits for its term for as long as it takes.
+        timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
+        began_s, poll_s, line_s = time.monotonic(), FIRST_POLL_S, FIRST_LINE_S
+        while True:
+            check()
+            self._look()
+            # Where others are training, their total counts, whatever has happened to the data since.
+            ways = (self._added, self._of_a_peer) if begins_together else (self._of_a_peer, self._added)
+            if total := next(filter(None, (way() for way in ways)), None):
+                return total
+
+            awaited = f"{self._summed.what} of worker {self._missing()}"
+            waited_s = time.monotonic() - began_s
+            if context.is_leaving() or self._bus.is_asked_to_stop:
+                raise StopRequestedError(f"{awaited} have not come yet")
+            if waited_s > timeout_s:
+                raise AbsentError(
+                    f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
+                    "start all workers, or raise connect_timeout_s"
+                )
+            if waited_s > line_s:
+                context.log(f"waiting for {awaited}; training begins when all sites have given theirs")
+                line_s += min(line_s, LAST_LINE_S)
+            time.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, LAST_POLL_S)
+
+    def _missing(self) -> str:
+        if not self._sees_all and not self._passes_on:
+            return f"{' or '.join(str(peer) for peers in self._bus.servers for peer in peers)}, which adds them up"
+        return ", ".join(str(worker) for worker in range(len(self._seats)) if worker not in self._terms)
+
+    def _look(self) -> None:
+        """Note the peers that have come since the rendezvous. A lease that is not renewed may be of an earlier run."""
+        for server in range(len(self._bus.servers)):
+            try:
+                leases = self._bus.leases(server)
+            except BusError:
+                continue
+            for peer, lease in leases.items():
+                if lease is not None and self._first_beats.setdefault(lease.incarnation, lease.beat) != lease.beat:
+                    self._incarnations[peer] = lease.incarnation
+
+    def _added(self) -> Total | None:
+        """The total of the terms; None while one is missing. Raises UsageError."""
+        workers = range(len(self._seats))
+        for worker in workers if self._sees_all or self._passes_on else ():
+            holders = self._incarnations if self._passes_on else self._incarnations.keys() & {worker}
+            for peer in sorted(holders, key=lambda peer: peer != worker):
+                if worker not in self._terms and (found := self._read(peer, f"{BOARD}.{worker}")):
+                    self._terms[worker] = found[0]
+                    if self._passes_on:
+                        self._post(f"{BOARD}.{worker}", found[0], {})
+        if len(self._terms) < len(workers):
+            return None
+
+        values = np.zeros_like(self._own)
+        for worker in workers:
+            values += self._terms[worker]
+        return Total(values, {self._seats[worker]: digest_of(self._terms[worker]) for worker in workers})
+
+    def _of_a_peer(self) -> Total | None:
+        for peer in sorted(self._incarnations):
+            if (found := self._read(peer, BOARD)) and isinstance(terms := found[1].get("terms"), dict):
+                return Total(found[0], {str(seat): str(digest) for seat, digest in terms.items()})
+        return None
+
+    def _keep(self, total: Total) -> None:
+        """Save a new total, offer it, and say what is in it."""
+        home, log, what = self._context.home, self._context.log, self._summed.what
+        try:
+            if home is not None:
+                total.write(home)
+        except OSError as error:
+            raise UsageError(f"cannot save {what} in {home}: {error.strerror or error}") from None
+        self._post(BOARD, total.values, {"terms": total.terms})
+
+        log(f"{what} are added up over {len(total.terms)} workers")
+        mine = total.terms.get(self._seats[self._bus.worker])
+        if mine != digest_of(self._own):
+            which = "none of this worker's data" if mine is None else "this worker's data as it was then"
+            log(f"warning: {what} were added up when the run began, and have {which}; a new run adds them up again")
+
+    def _post(self, board: str, values: np.ndarray, fields: dict[str, Any]) -> None:
+        post_state(self._bus, self._layout, board, 0, {VECTOR: values.astype("<f8").view("<f4")}, fields)
+
+    def _read(self, peer: int, board: str) -> tuple[np.ndarray, dict[str, Any]] | None:
+        """The values and the fields of a peer's board; None while they cannot be read. Raises UsageError."""
+        try:
+            found = fetch_state(self._bus, self._layout, peer, Sought(self._incarnations[peer], 0, 0, board))
+        except (BusError, MessageError):
+            return None
+        if found is None:
+            return None
+
+        values = found[0][VECTOR].copy().view("<f8")
+        if not np.isfinite(values).all():
+            raise UsageError(f"{self._summed.what} from worker {peer} are not finite; ask its site to check its data")
+        return values, found[1]

@@ -1,0 +1,24 @@
+"""The settings that the pretrained classifier needs, where an experiment leaves them out."""
+
+from __future__ import annotations
+
+from typing import Any
+
+# The usual rate destroys the pretrained features in a few steps.
+FINE_TUNING_LR = 1e-5
+
+
+def filled(data: dict[str, Any]) -> dict[str, Any]:
+    """The blocks of an experiment file, with one round of all workers, or with a learning rate for fine-tuning."""
+    classifier = data.get("classifier")
+    if not isinstance(classifier, dict) or classifier.get("name") != "pretrained":
+        return data
+
+    defaults: dict[str, dict[str, Any]] = {"optimiser": {"lr": FINE_TUNING_LR}}
+    if classifier.get("fine_tune") is not True:
+        defaults["run"] = {"steps": 1}
+        mode = data.get("mode", {})
+        if isinstance(mode, dict) and mode.get("name", "federated") == "federated":
+            defaults["mode"] = {"name": "federated", "fraction": 1.0}
+    blocks = {key: data.get(key, {}) for key in defaults}
+    return data | {key: defaults[key] | block for key, block in blocks.items() if isinstance(block, dict)}
