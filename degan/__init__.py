@@ -12,7 +12,7 @@ from typing import Any
 from degan.utils.import_names import HOME as HOME
 from degan.utils.import_names import give_way
 
-__all__ = ["Run", "RunError", "SyncPoint", "UsageError", "join", "load", "train"]
+__all__ = ["Run", "RunError", "Standardise", "SyncPoint", "UsageError", "join", "load", "train"]
 
 
 def __getattr__(name: str) -> Any:
@@ -30,7 +30,7 @@ def __getattr__(name: str) -> Any:
         return getattr(errors, name)
     # The user may have changed the folder or `sys.path` since the import.
     give_way()
-    return getattr(importlib.import_module("degan.api"), name)
+    return getattr(importlib.import_module("degan.models.standardise" if name == "Standardise" else "degan.api"), name)
 
 
 def __dir__() -> list[str]:

@@ -153,6 +153,12 @@ EXPLANATIONS: dict[str, str] = {
     "classifier.resnet.width": "Feature maps of the first stage. Each later stage has twice as many as the one before.",
     "classifier.resnet.norm": "GroupNorm, or BatchNorm, whose running statistics are averaged at sync points.",
     "classifier.resnet.image_size": _SIZE,
+    "classifier.pretrained.image_size": _SIZE,
+    "classifier.pretrained.features": "The name on huggingface.co of a ResNet-18 with torchvision's parameter names.",
+    "classifier.pretrained.shrinkage": "How far the covariance is moved towards a multiple of the identity.",
+    "classifier.pretrained.fine_tune": (
+        "Train the whole network on from the discriminant, for `run.steps` steps. `optimiser.lr` defaults to 1e-5."
+    ),
     "classifier.logistic.image_size": _SIZE,
     "classifier.matrix_factorisation.factors": "Latent factors per user and per film.",
     "classifier.mlp.hidden": "Units in the hidden layer.",

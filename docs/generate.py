@@ -47,6 +47,7 @@ PATTERNS = {
     "security.inputs": "1 to 64 letters, digits, `.`, `_`, `-`",
     "device": "`auto`, `cpu`, `cuda`, `cuda:N`",
     "model.projected.features": "`owner/model`",
+    "classifier.pretrained.features": "`owner/model`",
 }
 
 # What the blocks with several kinds select, by their key.

@@ -159,6 +159,8 @@ class Gate:
             return "final"
         if board in (provenance.BEST, provenance.VALIDATION):
             return board
+        if board.partition(".")[0] == "sums":
+            return "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
         if isinstance(mode, AtTheEnd) and board == "bundle":

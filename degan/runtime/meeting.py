@@ -14,8 +14,10 @@ from typing import Any, Generic, TypeVar
 from degan.runtime.connect import places
 from degan.runtime.context import Context
 from degan.runtime.final_model import Watch
+from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
+from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import INVITED
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
@@ -76,6 +78,8 @@ class Meeting(Generic[Pattern]):
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
+        summed = context.learner.summed if isinstance(context.learner, TaskLearner) else None
+        self._sum = None if summed is None or summed.term is None else SumOverSites(context, bus, agreed, summed)
         if has_unchecked_range(agreed):
             self._log(
                 "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
@@ -102,9 +106,17 @@ class Meeting(Generic[Pattern]):
         return self.rendezvous.lease
 
     def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:
-        """Take this worker's number, and wait for the peers. Arguments and errors as of `Rendezvous.meet`."""
+        """Take this worker's number, wait for the peers, and take the sum over all sites that the network may need.
+
+        Arguments and errors as of `Rendezvous.meet`; errors also as of `SumOverSites.gather`.
+        """
         self.rendezvous.claim(checkpoints)
-        return self.rendezvous.meet(checkpoints, followed or {})
+        if self._sum is not None:
+            self._sum.offer(is_resumed=bool(checkpoints))
+        start = self.rendezvous.meet(checkpoints, followed or {})
+        if self._sum is not None:
+            self._sum.gather(start, self.lease.check)
+        return start
 
     @property
     def pattern(self) -> Pattern:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
-from degan.settings import algorithms, code_option, redis_urls, seats, yaml_text
+from degan.settings import algorithms, code_option, pretrained_defaults, redis_urls, seats, yaml_text
 from degan.settings.renamed import renamed_blocks, renamed_override
 from degan.settings.schema.data import OF_FILES, OF_SITES, Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -162,7 +162,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
         SettingsError: as `load`.
     """
     own = own or algorithms.stored(data.get("mode"))
-    data = _spelled(renamed_blocks(data, is_start), own)
+    data = pretrained_defaults.filled(_spelled(renamed_blocks(data, is_start), own))
     data |= {"peers": seats.listed(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(converted(data, algorithms.experiment(_mode_of(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):

@@ -260,7 +260,7 @@ class Learner:
         """
         found = {}
         for network, flat in self._trained.items():
-            for name, tensor in flat.untrained().items():
+            for name, tensor in self._untrained(flat).items():
                 if name in flat.local_names:
                     continue
                 values = tensor.detach().reshape(-1)[:COMPARED].cpu()
@@ -272,6 +272,9 @@ class Learner:
         rest = list(found.values())[NAMED:]
         # The facts travel to every worker, and must stay small.
         return named | ({f"{UNTRAINED} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
+
+    def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
+        return flat.untrained()
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:

@@ -84,6 +84,12 @@ def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
 def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, ...]) -> Task:
     """The task of an experiment. Raises UsageError: a custom model has no loss, or the loss takes other arguments."""
     given = custom_of(network).loss
+    if settings.is_discriminant:
+        if given is not None or custom_of(network).optimiser is not None:
+            raise UsageError(
+                "your loss or optimiser would not be used; set classifier.fine_tune: true, or leave it out"
+            )
+        return Task(_nothing, ("c_loss", "accuracy"))
     if given is not None:
         loss = loss_of(settings, given)
         if isinstance(given, nn.Module) and any(one.requires_grad for one in given.parameters()):
@@ -95,6 +101,10 @@ def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, .
     if has_classes(settings, sample_shape):
         return Task(_classification, ("c_loss", "accuracy"))
     raise UsageError("your model has no loss; add a function loss(model, batch) that returns a scalar tensor")
+
+
+def _nothing(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
+    raise lightning.SkippedBatchError("a discriminant learns from sums, and not from batches")
 
 
 def _classification(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:

@@ -5,9 +5,10 @@ There is one network, so a round is one local step. There is no EMA: the metrics
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
+import numpy as np
 import torch
 
 from degan.data.base import Batch
@@ -16,9 +17,11 @@ from degan.models import classifiers
 from degan.models.evaluating import evaluating
 from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
+from degan.training import summed
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
+from degan.training.flat import Flat
 from degan.training.frozen import Frozen
-from degan.training.learner import Learner, Metrics, Section, Step
+from degan.training.learner import Counters, Learner, Metrics, Section, Step
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
 from degan.training.random_generators import seeded
@@ -37,6 +40,7 @@ class TaskLearner(Learner):
 
     Attributes:
         custom: the user's functions.
+        summed: the part of the network that is computed from sums over the data; None for none.
 
     Raises:
         UsageError: the network, the loss or the optimiser cannot be used.
@@ -58,6 +62,11 @@ class TaskLearner(Learner):
         super().__init__({CLASSIFIER: network}, rates, None, optimiser, sample_shape, device, settings.keep_local)
         self.frozen = Frozen.of_task(settings, network)
         self._first.guards_frozen = False
+        self.summed = summed.of_network(settings, network, self._first.local_names, self._loss_of)
+        self._standardisers = self.summed if isinstance(self.summed, summed.Standardisers) else None
+
+    def _loss_of(self, batch: Batch) -> torch.Tensor:
+        return self._task.step(self._first.module, on_device(batch, not self.sample_shape, self.device))[0]
 
     def _make_optimisers(self) -> dict[str, Descent]:
         if self.custom.optimiser is None:
@@ -74,7 +83,9 @@ class TaskLearner(Learner):
         return optimiser if isinstance(optimiser, CustomOptimiser) else None
 
     def adapt_to(self, shard: Shard) -> None:
-        """An epoch of the user's scheduler is one pass over this shard."""
+        """An epoch of the user's scheduler is one pass over this shard, and `summed` is fitted to it."""
+        if self.summed is not None:
+            self.summed.fit(shard)
         if self.custom_optimiser is not None:
             self.custom_optimiser.epoch_steps = shard.batches_per_epoch
 
@@ -82,6 +93,30 @@ class TaskLearner(Learner):
         shared = [name for name in self.frozen.names if name not in self._first.local_names]
         digest = {"model (digest of the frozen parameters)": self.frozen.digest(shared)} if shared else {}
         return super().untrained_facts() | digest
+
+    def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
+        # Until the workers have met, each has the statistics of its own shard.
+        own = self._standardisers.tensor_names if self._standardisers else ()
+        return {name: one for name, one in flat.untrained().items() if name not in own}
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        return super().facts | (self.summed.facts if self.summed else {})
+
+    @property
+    def fixed_sizes(self) -> dict[str, int]:
+        """As `sizes`, of the vectors that belong to the final model and are in no exchange."""
+        size = self._standardisers.vector().size if self._standardisers else 0
+        return {summed.STANDARDISERS: size} if size else {}
+
+    def _read(self, name: str) -> np.ndarray:
+        return self._standardisers.vector() if self._standardisers and name in self.fixed_sizes else super()._read(name)
+
+    def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
+        if self._standardisers and summed.STANDARDISERS in vectors:
+            vectors = dict(vectors)
+            self._standardisers.load(vectors.pop(summed.STANDARDISERS))
+        super().load(vectors, counters)
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         """The gradient of the task's loss, and its figures by name."""

@@ -27,6 +27,7 @@ from degan.metrics.evaluators import evaluator_of
 from degan.models import pretrained
 from degan.runtime.task_check import check_task
 from degan.settings import code_option
+from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build
 from degan.training.device import pick_device
@@ -153,6 +154,9 @@ def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     device = pick_device(settings.device, 0)
     learner = build.of_source(settings, source, 0, device)
     shard = Shard(source, np.arange(len(source)), settings.seed, 0, settings.data.batch_size)
+    if not isinstance(settings.classifier, Pretrained):
+        # The loss may need standardised inputs.
+        learner.adapt_to(shard)
     check_task(learner, shard, evaluator_of(settings, None, device, source))
 
 

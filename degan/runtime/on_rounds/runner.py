@@ -158,9 +158,9 @@ class RoundsRunner(PeerRunner[Rounds]):
     # --- beginning ----------------------------------------------------------------------------
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
+        start = self.meeting.meet(checkpoints)
         # A checkpoint, or a leader, has newer shared vectors.
         self._shared.start(self.driver)
-        start = self.meeting.meet(checkpoints)
         self._cohort.note(start)
         self._state.move_to(step_to_load(start, checkpoints))
         if self._state.step:

@@ -26,13 +26,16 @@ from degan.settings.schema.models import (
     Mlp,
     MlpClassifier,
     Optimiser,
+    Pretrained,
     Projected,
     Regularisation,
 )
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
+from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
@@ -89,6 +92,20 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def tracks_means(self) -> bool:
         """Whether the generator records the mean image of each class; it needs to see real images."""
         return self.class_statistics and bool(self.regularisation.reconstruction)
+
+    @property
+    def is_discriminant(self) -> bool:
+        """Whether the sum over all sites completes the model: a pretrained classifier that is not fine-tuned."""
+        return isinstance(self.classifier, Pretrained) and not self.classifier.fine_tune
+
+    @property
+    def why_no_sums(self) -> str:
+        """Why the workers can take no sum over all sites before they train; "" where they can, or train alone."""
+        if isinstance(self.mode, AtTheEnd):
+            return "mode.name: in this mode the workers train alone until the end, and take no sum over all sites"
+        if isinstance(self.mode, Gossip) and not isinstance(self.mode.noise, NoNoise):
+            return "mode.noise: no noise would protect the sum over all sites"
+        return ""
 
     @property
     def gan(self) -> AnyModel:
@@ -189,6 +206,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         self._check_size()
         self._check_learner()
         self._check_training()
+        self._check_pretrained()
         self.mode.check(self)
 
     def _check_size(self) -> None:
@@ -251,6 +269,30 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if isinstance(self.mode, Cellular) and (warm_up or self.optimiser.schedule):
             raise SettingsError(
                 "optimiser.schedule: cellular chooses each GAN's learning rates by itself; leave it out"
+            )
+
+    def _check_pretrained(self) -> None:
+        """Refuse what would change or repeat a classifier that one sum has completed."""
+        if isinstance(self.classifier, Pretrained) and self.why_no_sums:
+            raise SettingsError(
+                f"{self.why_no_sums}, which the pretrained classifier needs; choose mode.name: federated"
+            )
+        if not self.is_discriminant:
+            return
+
+        mode = self.mode
+        is_plain = type(mode) is Federated and mode.codec == "raw" and mode.leader_trains
+        has_all = isinstance(mode, Federated) and (mode.cohort or mode.fraction * self.workers) == self.workers
+        fixes = {
+            "mode: {name: federated, fraction: 1}": not (is_plain and has_all or type(mode) is Local),
+            "run.steps: 1": self.run.steps != 1,
+            "init_from: null": self.init_from is not None,
+            "optimiser.mixed_precision: false": self.optimiser.mixed_precision,
+        }
+        if needed := [fix for fix, is_needed in fixes.items() if is_needed]:
+            raise SettingsError(
+                "classifier.name: pretrained is computed exactly, in one round of all workers; set "
+                f"{' and '.join(needed)}, or classifier.fine_tune: true to train on from there"
             )
 
     def _check_samples(self) -> None:

@@ -93,6 +93,15 @@ class Resnet(Settings, frozen=True, tag_field="name", tag="resnet"):
     image_size: Annotated[int, msgspec.Meta(ge=8, le=256)] = 32
 
 
+class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
+    """A linear discriminant on the features of a pretrained ResNet-18, from one sum over all sites."""
+
+    image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
+    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
+    fine_tune: bool = False
+
+
 class MlpClassifier(Settings, frozen=True, tag_field="name", tag="mlp"):
     """Two dense layers; also the classifier for two-dimensional points."""
 
@@ -130,7 +139,9 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
 
 
 AnyModel = Lsgan | Dcgan | Mlp | Degan | ResnetGan | Projected | OwnModel
-AnyClassifier = GnLenet | Cnn | Resnet | Logistic | MlpClassifier | MatrixFactorisation | OwnClassifier | OwnTask
+AnyClassifier = (
+    GnLenet | Cnn | Resnet | Pretrained | Logistic | MlpClassifier | MatrixFactorisation | OwnClassifier | OwnTask
+)
 AnyOwn = OwnModel | OwnClassifier | OwnTask
 
 

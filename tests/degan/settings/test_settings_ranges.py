@@ -141,6 +141,10 @@ TABLE = {
     "classifier[task].image_size": whole(32, 4, 1024),
     "classifier[gn_lenet].image_size": whole(28, 8, 256),
     "classifier[cnn].image_size": whole(28, 4, 256),
+    "classifier[pretrained].image_size": whole(64, 16, 512),
+    "classifier[pretrained].features": Row("timm/resnet18.a1_in1k", ("a/b",), ("resnet18", "../b", 1, None)),
+    "classifier[pretrained].shrinkage": Row(0.1, (1e-6, 1.0), (0.0, 1.1, "x", None)),
+    "classifier[pretrained].fine_tune": switch(False),
     "classifier[resnet].depth": Row(8, (8, 10, 14, 18, 20, 32, 34, 44, 56), (7, 9, 26, 62, "8", 8.5, None)),
     "classifier[resnet].width": whole(16, 8, 1024).but((), (12,)),
     "classifier[resnet].norm": words("group", "group", "batch"),
@@ -384,7 +388,7 @@ KINDS = {
     "mode[one_shot].by": ("inversion", "generators"),
     "mode[one_shot].teachers": ("cycle", "sample"),
     "model": ("lsgan", "dcgan", "mlp", "degan", "resnet", "projected", "own"),
-    "classifier": ("gn_lenet", "cnn", "resnet", "logistic", "mlp", "matrix_factorisation", "own", "task"),
+    "classifier": ("gn_lenet", "cnn", "resnet", "pretrained", "logistic", "mlp", "matrix_factorisation", "own", "task"),
     "data.split": ("iid", "classes", "dirichlet", "shards", "fegan", "mixed", "people", "all", "sample", "own"),
 }
 # The kind of a block that a file leaves out.

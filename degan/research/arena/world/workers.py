@@ -16,6 +16,7 @@ from degan import user_code
 from degan.data.base import Batch, Source
 from degan.data.shard import Shard
 from degan.data.splits import class_counts, split
+from degan.errors import UsageError
 from degan.reports import text
 from degan.research.arena.budget import Work
 from degan.research.arena.conditions import Conditions, Fate, fates
@@ -28,6 +29,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.device import pick_device
 from degan.training.schedule import share
+from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_aside, seed_libraries, spawn_seed
 
 # By the reasons that the update filter and the rounds count, what has happened to a message.
@@ -187,6 +189,10 @@ class World:
             self._custom.renew()
             self.learner.reset_optimisers()
             self.learner.seed_worker(worker.number)
+            if isinstance(self.learner, TaskLearner) and self.learner.summed is not None:
+                raise UsageError(
+                    f"the arena does not add up {self.learner.summed.what}; use degan local for this model"
+                )
             self.learner.adapt_to(worker.shard)
             seed = spawn_seed(self.settings.seed, "global", worker.number)
             torch.manual_seed(seed)
