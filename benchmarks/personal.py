@@ -95,7 +95,7 @@ FROM_SCRATCH = {
     "mode": {"name": "fedavg", "fraction": 1, "quorum": 1, "local_steps": 10, "weighting": "size"},
     "run": {"steps": 30},
 }
-PRETRAINED: dict[str, Any] = {}
+PRETRAINED = {"classifier": {"name": "pretrained"}, "mode": {"name": "federated", "fraction": 1}, "run": {"steps": 1}}
 
 
 @torch.no_grad()

@@ -16,7 +16,6 @@ CANDIDATES = {
     ALONE: "the lone model",
     "joint": "the joint model",
     "fine-tuned": "the joint model, fine-tuned",
-    "blend": "a blend of the lone and the joint model",
 }
 
 
@@ -98,7 +97,7 @@ def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
 def _of_own(choices: list[Personal]) -> str:
     if len(choices) == 1:
         chosen, gain = choices[0].chosen, choices[0].gain
-        text = f"it is {CANDIDATES.get(chosen, 'a mixture of the lone and the joint model')}"
+        text = f"it is {CANDIDATES.get(chosen, 'a blend of the lone and the joint model')}"
         return text if chosen == ALONE or gain is None else f"{text}, and was {_outcome([gain])}"
 
     kept = sum(one.chosen == ALONE for one in choices)

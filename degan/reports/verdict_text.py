@@ -131,6 +131,8 @@ def method(verdicts: Verdicts) -> str:
         )
     overall = first.overall
     what = f"{overall.metric} ({overall.better} is better)" if overall and overall.metric else "Accuracy"
+    if not first.batches:
+        return f"{what} on held-out data. Alone is the same classifier, computed from the worker's own data only."
     judged = [verdict for verdict in verdicts.values() if verdict.overall]
     at_best = sum(verdict.best_batches is not None for verdict in judged)
     taken = "at its best on validation data" + " where there is some" * (at_best < len(judged))

@@ -39,9 +39,9 @@ Validate = Callable[[Model], Metric | None]
 
 
 class Alone(NamedTuple):
-    """A learner after so many batches, with the weights that it had after `best_batches`, if that is not None."""
+    """A network after so many batches, with the weights that it had after `best_batches`, if that is not None."""
 
-    learner: TaskLearner
+    network: torch.nn.Module
     batches: int
     best_batches: int | None
 
@@ -77,7 +77,7 @@ def train(
     learner, due = fresh(), _validated(batches, step, settings.run.evaluate_every)
     due |= {0} if settings.init_from else set()
     best_batches = _fit(settings, worker, learner, shard, rate, due, evaluator.validate, progress)
-    return Alone(learner, batches, best_batches)
+    return Alone(learner.modules[CLASSIFIER], batches, best_batches)
 
 
 def fine_tune(

@@ -34,6 +34,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.models.evaluating import evaluating
 from degan.runtime import alone_training, personal
+from degan.runtime.alone_training import Alone
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.settings.schema.modes.local import Local
@@ -43,6 +44,7 @@ from degan.storage.artifacts.rebuilding import student_of
 from degan.storage.runs import attendance
 from degan.storage.runs.records import number
 from degan.storage.runs.verdict import ALONE, AtSite, Comparison, OfClass, Personal, Verdict
+from degan.training import summed
 from degan.training.names import CLASSIFIER
 
 # The seed of the small classifier moves its accuracy by points, so one training of each side proves little.
@@ -121,20 +123,19 @@ class Judge:
                 return self._none("it has trained no student; see mode.students")
             network = best
 
+        # First, because the network then takes its features from the cache.
+        of_sums = self._discriminants(network) if self.settings.is_discriminant else {}
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
         reason = NO_TEST if together is None else comparison.unfit(together, "together")
         if reason and not self.settings.data.site_roots and not self.settings.run.personal:
             return self._none(reason)
 
-        took_part = attendance.size(attendance.read(self.home, self.settings.run.log_every).took_part)
         try:
-            alone = alone_training.train(
-                self.settings, self.worker, self.shard, self.step, took_part, evaluator, device, self.progress
-            )
+            alone = Alone(of_sums.pop(ALONE), 0, None) if of_sums else self._train_alone(evaluator, device)
         except DivergedError:
             return self._none("the training alone has diverged; lower optimiser.lr")
 
-        with evaluating(alone.learner.modules[CLASSIFIER]) as lone:
+        with evaluating(alone.network) as lone:
             self._save("alone", lone)
             if together is None or reason:
                 verdict = self._none(reason)
@@ -144,9 +145,22 @@ class Judge:
                     verdict = self._compared(of_alone, together)
             verdict = self._across_sites(verdict, lone, network, evaluator)
             if self.settings.run.personal:
-                chosen = self._personal({ALONE: lone, personal.JOINT: network}, alone.batches, evaluator, device)
+                models = {ALONE: lone, personal.JOINT: network} | of_sums
+                chosen = self._personal(models, alone.batches, evaluator, device)
                 verdict = msgspec.structs.replace(verdict, personal=chosen)
         return msgspec.structs.replace(verdict, batches=alone.batches, best_batches=alone.best_batches)
+
+    def _train_alone(self, evaluator: TaskEvaluator, device: torch.device) -> Alone:
+        took_part = attendance.size(attendance.read(self.home, self.settings.run.log_every).took_part)
+        return alone_training.train(
+            self.settings, self.worker, self.shard, self.step, took_part, evaluator, device, self.progress
+        )
+
+    def _discriminants(self, joint: nn.Module) -> dict[str, nn.Module]:
+        """The lone model of a pretrained classifier, and its blends, by their names as candidates."""
+        weights = (0.0, *personal.OTHERS_WEIGHTS) if self.settings.run.personal else (0.0,)
+        found = summed.discriminants(self.settings, joint, self.shard, self.home, weights)
+        return {f"{personal.BLEND} {weight:g}" if weight else ALONE: network for weight, network in found.items()}
 
     def _across_sites(self, verdict: Verdict, lone: nn.Module, joint: nn.Module, evaluator: TaskEvaluator) -> Verdict:
         """The verdict with both models at each site of this machine."""
@@ -169,10 +183,10 @@ class Judge:
     def _personal(
         self, models: dict[str, nn.Module], batches: int, evaluator: TaskEvaluator, device: torch.device
     ) -> Personal:
-        """Choose, save and test the personal model; `models` has the lone and the joint one."""
+        """Choose, save and test the personal model; `models` has at least the lone and the joint one."""
         valid = personal.own_cases(self.settings, self.shard, evaluator.valid) if evaluator.valid else None
         with contextlib.ExitStack() as stack:
-            if valid:
+            if valid and not self.settings.is_discriminant:
                 more = self._candidates(models, batches, valid, evaluator, device)
                 models = models | {name: stack.enter_context(evaluating(network)) for name, network in more}
             try:

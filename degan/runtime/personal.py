@@ -7,6 +7,8 @@
 | `fine-tuned` | the joint model after a short training on the worker's data |
 | `blend` | the mean of the weights of the lone model and the joint one |
 
+A pretrained classifier is not trained. Its blends are computed from the worker's own sums and a share of the others'.
+
 All are the same network, so a personal model is used and exported as any other. A small validation part often prefers
 a worse model by chance, so the lone model stays unless another is ahead by about one standard error of the paired
 difference. `benchmarks/personal.py` measures this rule.
@@ -30,12 +32,13 @@ from degan.storage.runs.records import number
 from degan.storage.runs.verdict import ALONE, Personal
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
+OTHERS_WEIGHTS = 0.01, 0.1, 0.3
 # The lead that a candidate needs, as a share of the margin of the 95% interval.
 LEAD = 0.5
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
 
 
-def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None, lead: float = LEAD) -> str:
+def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> str:
     """The best candidate among those that are clearly ahead of the lone model, or else that.
 
     Args:
@@ -50,7 +53,7 @@ def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None, le
         found = comparison.compared(rows[ALONE], rows[candidate], tick)
         if isinstance(found, str) or found.doubt:
             continue
-        if sign * (found.low + found.high) >= lead * (found.high - found.low):
+        if sign * (found.low + found.high) >= LEAD * (found.high - found.low):
             return candidate
     return ALONE
 

@@ -310,9 +310,9 @@ def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name)
     record = verdict.read(run / f"w{worker or 0}")
     if record is not None and record.why_not and record.batches is None and settings.run.personal:
         return record.why_not
-    if record is not None and record.batches is not None and not any(run.glob(f"w*/{name}")):
-        if name == "alone" or record.personal:
-            return f"it stays on the worker's host; use it there, or make it again by degan evaluate {run} --baseline"
+    was_made = record is not None and record.personal is not None
+    if was_made and not any(run.glob(f"w*/{name}")):
+        return f"it stays on the worker's host; use it there, or make it again by degan evaluate {run} --baseline"
     command = f"degan evaluate {run} --baseline" + " --set run.personal=true" * (name == "personal")
     if any(run.glob(f"w{'[0-9]*' if worker is None else worker}/{name}/[0-9]*")):
         return f"the run has trained on since it was made; {command} makes it again"
