@@ -9,8 +9,8 @@ from sklearn.metrics import roc_auc_score
 
 from benchmarks import intervals
 from degan.metrics import paired
+from degan.metrics.comparison import of_accuracies
 from degan.metrics.rows import WholeSet
-from degan.runtime.baseline import of_accuracies
 
 
 def compare(alone, together, patients=None):

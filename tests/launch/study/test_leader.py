@@ -146,6 +146,20 @@ def test_the_leaders_mixture_grows_with_a_site_that_comes_after_the_end(make, ca
     assert len(degan.load("led").members) == 3 and int(rows_of("led")["paris"]["training_samples"]) > 400
 
 
+def test_a_cellular_study_gives_its_leader_a_mixture_of_the_cells_generators(make):  # noqa: F811
+    study = make(steps=2)
+    edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, batches: 2}")
+    edit(study, ", paris", "")
+    study.relay()
+    joined = [study.join(study.invite(site).name) for site in ("hamburg", "berlin")]
+    assert [site.wait(DEADLINE_S) for site in joined] == [0, 0], read_text(joined[0].log)
+    assert main(["report", "study.yaml", "--out", "led"]) == 0
+
+    members = degan.load("led", name="joint").members
+    for member, site in zip(members, ("hamburg", "berlin"), strict=True):
+        assert all(map(torch.equal, member.state_dict().values(), degan.load(f"runs/{site}").state_dict().values()))
+
+
 def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make):  # noqa: F811
     study = make(steps=2)
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: mlp, image_size: 8}")
@@ -163,6 +177,9 @@ def test_a_one_shot_study_from_initial_weights_gives_its_leader_the_student(make
     assert all(torch.allclose(initial[name], teacher[name], atol=0.005) for name in initial), "two small steps"
     student = load_file("runs/berlin/w1/student/best.safetensors")
     assert all(torch.equal(one, student[f"network.{name}"]) for name, one in degan.load("led").state_dict().items())
+    for run in ("led", "runs/berlin"):
+        joint = degan.load(run, model="joint").state_dict()
+        assert all(torch.equal(one, student[f"network.{name}"]) for name, one in joint.items())
     assert hashlib.sha256(Path("received").read_bytes()).hexdigest() in Path("led/report.html").read_text()
 
 
