@@ -12,7 +12,14 @@ from typing import Any
 from degan.utils.import_names import HOME as HOME
 from degan.utils.import_names import give_way
 
-__all__ = ["Run", "RunError", "Standardise", "SyncPoint", "UsageError", "join", "load", "train"]
+__all__ = ["Run", "RunError", "Standardise", "SyncPoint", "UsageError", "data_root", "join", "load", "rounds", "train"]
+# The module of each name that `degan.api` does not have.
+_HOMES = {
+    "Standardise": "degan.models.standardise",
+    "rounds": "degan.worker.script.rounds",
+    "data_root": "degan.worker.script.environment",
+    "score": "degan.worker.script.score",
+}
 
 
 def __getattr__(name: str) -> Any:
@@ -30,7 +37,7 @@ def __getattr__(name: str) -> Any:
         return getattr(errors, name)
     # The user may have changed the folder or `sys.path` since the import.
     give_way()
-    return getattr(importlib.import_module("degan.models.standardise" if name == "Standardise" else "degan.api"), name)
+    return getattr(importlib.import_module(_HOMES.get(name, "degan.api")), name)
 
 
 def __dir__() -> list[str]:

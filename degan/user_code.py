@@ -58,6 +58,7 @@ from degan.settings.code_option import (
     algorithms_in,
     bound_in,
     files_of,
+    is_script,
     is_task,
     names_in,
     parted,
@@ -143,6 +144,11 @@ def use(given: str | None) -> None:
         return
     file, names = parted(given)
     path = Path(file)
+    if is_script(given):
+        # Only a worker runs a script.
+        texts = repr(sorted(files_of(file).values())).encode()
+        give({}, str(path.absolute()), hashlib.sha256(texts).hexdigest()[:16])
+        return
     try:
         content = path.read_bytes()
     except OSError as error:
@@ -271,6 +277,12 @@ def give(
     _Process.code, _Process.warned = Code(name, parts, digest, unread, classes), set()
 
 
+def give_classes(variables: Mapping[str, Any]) -> None:
+    """Use the classes among the variables of the running script; its algorithm is one of them."""
+    classes = {name: one for name, one in variables.items() if issubclass(type(one), type)}
+    _Process.code = _Process.code._replace(classes=classes)
+
+
 @contextlib.contextmanager
 def using(parts: Mapping[str, Any]) -> Iterator[None]:
     """A context in which this thread builds networks from these parts, and does not warn of them again."""
@@ -304,6 +316,11 @@ def check_used(settings: Experiment) -> None:
         UsageError: names the setting, or the part.
     """
     code = _Process.code
+    if settings.is_script:
+        raise UsageError(
+            "the experiment is that of a script, whose networks and data exist only while it trains; train it with "
+            "--script FILE, and use degan export or degan.load(RUN, model) for its weights"
+        )
     if settings.mode.is_own:
         algorithm(settings.mode)
     used = {

@@ -25,7 +25,7 @@ def _experiment(parser: ArgumentParser) -> None:
 
 def _changes(parser: ArgumentParser, text: str) -> None:
     parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=text)
-    parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
+    code_option.add_options(parser)
 
 
 def _workers(parser: ArgumentParser) -> None:
@@ -274,7 +274,7 @@ def relay(parser: ArgumentParser) -> None:
         type=int,
         help="local port, if the public one is forwarded; default: the port of peers.relay",
     )
-    parser.add_argument("--code", metavar="FILE", help="the study's custom code, if the experiment needs it")
+    code_option.add_options(parser, "the study's custom code, if the experiment needs it")
 
 
 def invite(parser: ArgumentParser) -> None:
@@ -285,9 +285,7 @@ def invite(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--days", metavar="N", type=int, default=90, help="days until the invitation expires; default: 90"
     )
-    parser.add_argument(
-        "--code", metavar="FILE", help="the study's custom code, which the site reviews; default: the code given last"
-    )
+    code_option.add_options(parser, "the study's custom code, which the site reviews; default: the code given last")
     parser.add_argument(
         "--withdraw",
         dest="is_withdrawn",

@@ -157,7 +157,7 @@ class Gate:
         mode = self._mode
         if board == "result":
             return "final"
-        if board in (provenance.BEST, provenance.VALIDATION):
+        if board in (provenance.BEST, provenance.VALIDATION, provenance.INITIAL):
             return board
         if board.partition(".")[0] == "sums":
             return "sums"

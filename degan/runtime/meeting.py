@@ -11,9 +11,10 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from degan.runtime.connect import places
+from degan.runtime.connect import fingerprint, places
 from degan.runtime.context import Context
 from degan.runtime.final_model import Watch
+from degan.runtime.first_weights import FirstWeights
 from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
@@ -76,6 +77,8 @@ class Meeting(Generic[Pattern]):
     ):
         settings = context.settings
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
+        self._options, self._follows_all = options, follows_all
+        self._first = None if context.learner.starts_alike else FirstWeights(bus, context.learner, fingerprint(agreed))
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
         summed = context.learner.summed if isinstance(context.learner, TaskLearner) else None
@@ -116,7 +119,27 @@ class Meeting(Generic[Pattern]):
         start = self.rendezvous.meet(checkpoints, followed or {})
         if self._sum is not None:
             self._sum.gather(start, self.lease.check)
+        if self._first is not None and start.incarnations and not step_to_load(start, checkpoints):
+            with self.joining():
+                self._begin_alike(self._first, start)
         return start
+
+    def _begin_alike(self, first: FirstWeights, start: Start) -> None:
+        """Take the common initial weights, or give them."""
+        if start.kind != "together":
+            # A joiner needs them only while no round has been merged; a replay cannot do without.
+            if not first.take(start.incarnations) and start.kind == "replay":
+                raise StalledError("no peer has the initial weights of this worker's first incarnation")
+            return
+
+        is_lowest = self._bus.worker < min(start.incarnations if self._follows_all else self._others_heard(start))
+        if not is_lowest:
+            first.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
+        if is_lowest or not self._follows_all:
+            first.give()
+
+    def _others_heard(self, start: Start) -> set[int]:
+        return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}
 
     @property
     def pattern(self) -> Pattern:

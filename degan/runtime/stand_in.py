@@ -32,6 +32,7 @@ class StandIn(Learner):
         self._batch = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
         self.samples, self._layers, self._rate = learner.samples, learner.layers, learner.rate
+        self.own_pass = None if learner.own_pass is None else dict
         self.drawn = 0
 
     @property

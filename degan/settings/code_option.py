@@ -12,17 +12,21 @@
 A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Such a list has all that is
 used of the file. The names are read without running the file; `degan.user_code` runs it.
 `degan.settings.helper_names` tells a task's parts from helpers of the same names.
+
+`--script FILE` travels as the same value, `FILE:script`. Of such a file only the classes of algorithms are parts.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
-from collections.abc import Collection, Iterator
+import itertools
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from degan.errors import UsageError
-from degan.settings import algorithms, helper_names, syntax_trees
+from degan.settings import algorithms, helper_names, script, syntax_trees
 from degan.settings.schema.experiment import Experiment
 from degan.settings.syntax_trees import ENDING
 
@@ -37,10 +41,44 @@ NO_GAN = ("loss=non_saturating", "regularisation={}", "conditional=false")
 TASK = helper_names.TASK
 NAMES = (*GAN, "classifier", *TASK, "dataset", "at_sync")
 ALGORITHM = "algorithm"
+SCRIPT = ":script"
+SCRIPT_HELP = "your own training script, whose loop over epochs is degan.rounds(...); words after -- are its arguments"
+
+
+def as_script(file: str) -> str:
+    """The value that stands for `--script FILE`."""
+    return file + SCRIPT
+
+
+def is_script(given: str | None) -> bool:
+    return given is not None and given.endswith(SCRIPT)
+
+
+def words(given: str | None) -> list[str]:
+    """The option with this value, as the user types it; none for None."""
+    if given is None:
+        return []
+    return ["--script", given.removesuffix(SCRIPT)] if is_script(given) else ["--code", given]
+
+
+def add_options(parser: argparse.ArgumentParser, text: str = HELP) -> None:
+    """Add `--code` and `--script`, which both set `code`."""
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--code", metavar="FILE", help=text)
+    either.add_argument("--script", dest="code", metavar="FILE", type=as_script, help=SCRIPT_HELP)
+
+
+def split_words(given: Sequence[str]) -> tuple[list[str], list[str]]:
+    """A command's own words, and those after `--`, which are for its script; none without `--script`."""
+    own = list(itertools.takewhile(lambda word: word != "--", given))
+    has_script = any(word.partition("=")[0] == "--script" for word in own)
+    return (own, list(given[len(own) + 1 :])) if has_script else (list(given), [])
 
 
 def parted(given: str) -> tuple[str, dict[str, str]]:
     """The file of a `--code`, and the names in it by the names above; a file without a list has these names."""
+    if is_script(given):
+        return given.removesuffix(SCRIPT), {}
     file, colon, listed = given.rpartition(f"{ENDING}:")
     if not colon:
         return given, {name: name for name in NAMES}
@@ -60,6 +98,8 @@ def overrides(given: str | None) -> list[str]:
     if given is None:
         return []
     file, found = parted(given)[0], names_in(given)
+    if is_script(given):
+        return ["classifier.name=script", "model=null", "data.name=own", *NO_GAN]
     missing = [name for name in GAN if name not in found]
     if not found and not algorithms_in(given):
         raise UsageError(
@@ -69,10 +109,10 @@ def overrides(given: str | None) -> list[str]:
         raise UsageError(f"--code {file}: a GAN needs both networks, and the function {missing[0]} is missing")
     if not missing and "classifier" in found:
         raise UsageError(f"--code {file}: has a GAN and a classifier, and a run trains one of them; use two files")
-    words = ["model.name=own", "classifier=null"] if not missing else []
-    words += ["classifier.name=own", "model=null", *NO_GAN] if "classifier" in found else []
-    words += ["classifier.name=task", "model=null", *NO_GAN] if is_task(found) else []
-    return words + (["data.name=own"] if "dataset" in found else [])
+    changes = ["model.name=own", "classifier=null"] if not missing else []
+    changes += ["classifier.name=own", "model=null", *NO_GAN] if "classifier" in found else []
+    changes += ["classifier.name=task", "model=null", *NO_GAN] if is_task(found) else []
+    return changes + (["data.name=own"] if "dataset" in found else [])
 
 
 def is_task(names: Collection[str]) -> bool:
@@ -88,7 +128,11 @@ def algorithms_in(given: str) -> algorithms.Own:
     """
     file, names = parted(given)
     own = algorithms.in_file(file)
-    return own if file == given else {tag: one for tag, one in own.items() if one.__name__ == names.get(ALGORITHM)}
+    return (
+        own
+        if file == given or is_script(given)
+        else {tag: one for tag, one in own.items() if one.__name__ == names.get(ALGORITHM)}
+    )
 
 
 def chosen(given: str, own: algorithms.Own, mode: Any) -> list[str]:
@@ -111,7 +155,7 @@ def chosen(given: str, own: algorithms.Own, mode: Any) -> list[str]:
 
 def for_workers(given: str | None, experiment: Experiment) -> str | None:
     """The `--code` of a run's workers. Their settings name the mode, so an algorithm that is not used is left out."""
-    if given is None or experiment.mode.is_own or not algorithms_in(given):
+    if given is None or is_script(given) or experiment.mode.is_own or not algorithms_in(given):
         return given
     file, names = parted(given)
     listed = ",".join(f"{name}={names[name]}" for name in sorted(names_in(given)) if name != ALGORITHM)
@@ -131,7 +175,7 @@ class Parcel(NamedTuple):
 
     def words(self, folder: str = "") -> list[str]:
         """The option of a worker that finds the file in `folder`, or where it is started."""
-        return ["--code", f"{folder}/{self.given}" if folder else self.given] if self.files else []
+        return words(f"{folder}/{self.given}" if folder else self.given) if self.files else []
 
 
 def parcel(given: str | None, experiment: Experiment) -> Parcel:
@@ -139,6 +183,7 @@ def parcel(given: str | None, experiment: Experiment) -> Parcel:
     given = for_workers(given, experiment)
     if given is None:
         return Parcel({})
+    script.check_steps(experiment)
     file = parted(given)[0]
     return Parcel(files_of(file), Path(file).name + given[len(file) :])
 
@@ -171,6 +216,8 @@ def names_in(given: str) -> set[str]:
         UsageError: the file cannot be read, or is no Python.
     """
     file, names = parted(given)
+    if is_script(given) and not Path(file).is_file():
+        raise UsageError(f"--script {file}: no such file")
     found = bound_in(file)
     if file != given:
         return set(names)

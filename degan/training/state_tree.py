@@ -6,6 +6,7 @@ The tensor `tree` holds the structure as JSON, in which every other tensor stand
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,6 +25,15 @@ def flatten(tree: Any) -> dict[str, torch.Tensor]:
             name = str(len(tensors))
             tensors[name] = value.detach().cpu().clone(memory_format=torch.contiguous_format)
             return {"tensor": name}
+        if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+            data = torch.from_numpy(np.frombuffer(value.tobytes(), np.uint8).copy())
+            return {"array": [plain(data), value.dtype.str, value.shape]}
+        if isinstance(value, set):
+            return {"set": [plain(one) for one in value]}
+        if isinstance(value, torch.dtype | torch.device):
+            return {type(value).__name__: str(value).removeprefix("torch.")}
+        if isinstance(value, Counter):
+            return {"counter": plain(dict(value))}
         if isinstance(value, Mapping):
             return {"dict": [[plain(key), plain(one)] for key, one in value.items()]}
         if isinstance(value, list | tuple):
@@ -45,6 +55,16 @@ def unflatten(tensors: Mapping[str, torch.Tensor]) -> Any:
         match value:
             case {"tensor": name}:
                 return tensors[name].clone()
+            case {"array": [data, dtype, shape]}:
+                return np.frombuffer(built(data).numpy().tobytes(), dtype).reshape(shape).copy()
+            case {"set": values}:
+                return set(map(built, values))
+            case {"dtype": name}:
+                return getattr(torch, name)
+            case {"device": name}:
+                return torch.device(name)
+            case {"counter": counts}:
+                return Counter(built(counts))
             case {"dict": pairs}:
                 return {built(key): built(one) for key, one in pairs}
             case {"list": values}:

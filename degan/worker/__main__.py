@@ -10,6 +10,7 @@ import sys
 import traceback
 
 import degan.settings
+from degan.errors import UsageError
 from degan.settings import code_option
 from degan.settings.peers_wording import in_degans_words
 from degan.storage.runs import events, next_command
@@ -33,7 +34,7 @@ def _parser() -> Parser:
     )
     parser.add_argument("--out", metavar="DIR", help="the run folder (default: runs/NAME)")
     parser.add_argument("--set", action="append", default=[], metavar="a.b=c", help="override a setting")
-    parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
+    code_option.add_options(parser)
     parser.add_argument("--resume", metavar="latest|PATH", help="resume from a checkpoint")
     parser.add_argument("--takeover", action="store_true", help="replace a worker of this number that still runs")
     parser.add_argument("--dry-run", action="store_true", help="check the settings, the data and the models, then stop")
@@ -56,7 +57,8 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
         has lost all of its peers, and ends alone.
     """
     open_streams()
-    arguments = _parser().parse_args(argv)
+    own_words, script_words = code_option.split_words(argv)
+    arguments = _parser().parse_args(own_words, argparse.Namespace(script_words=script_words))
     console = Console(arguments.quiet, arguments.log_json, origin.stream)
     signals = origin.signals or Signals()
     with console.taking_over(is_thread_only=origin.stream is not None), in_degans_words():
@@ -85,17 +87,20 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
 
 def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signals: Signals | ThreadSignals) -> int:
     """Train in one incarnation after the other; returns the exit code. Raises as `Incarnation.live`."""
-    file = degan.settings.chosen_file(arguments.config, os.environ)
+    file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
+    is_script = code_option.is_script(arguments.code)
+    if is_script and arguments.number is None and "TORCHELASTIC_RUN_ID" in os.environ:
+        raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
     number, source = worker_number(arguments.number, settings.workers, os.environ, platform.node())
     console.belong_to(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
     console.adopt(out / f"w{number}")
     if arguments.number is None:
         console.log(f"this is worker {number}, from {source}")
-    if arguments.config is None:
+    if arguments.config is None and file is not None:
         console.log(f"the experiment is that of {file}")
-    for line in size_warnings(settings.workers, os.environ):
+    for line in [] if is_script else size_warnings(settings.workers, os.environ):
         console.warn(line)
 
     # Torch takes seconds to load; a mistyped key is reported before that.
@@ -105,14 +110,23 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
 
     if origin.settings is None:
         user_code.use(arguments.code)
+    if origin.settings is None and not is_script:
         user_code.check_used(settings)
     settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
-    if arguments.dry_run:
+    if is_script:
+        from degan.worker.script import run
+
+        command = [code_option.parted(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
+        if run.is_other_rank():
+            return run.follow(settings, number, command)
+        code = run.run(incarnation, command, arguments.dry_run)
+    elif arguments.dry_run:
         incarnation.dry_run()
+    else:
+        code = incarnation.run()
+    if arguments.dry_run:
         return 0
-    while (code := incarnation.live()) is None:
-        incarnation = incarnation.next()
 
     # A launcher, `degan join` and `degan.train` end the run themselves.
     if code == 0 and not (console.is_launched or origin.is_thread or settings.security.study):
@@ -126,6 +140,9 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
 
 if __name__ == "__main__":
     exit_code = main(sys.argv[1:])
+    if "degan.worker.script.run" in sys.modules:
+        # A script relies on Python's own end, which closes its files and calls its `atexit` functions.
+        sys.exit(exit_code)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()

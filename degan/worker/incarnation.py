@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import degan.settings
@@ -28,6 +28,7 @@ from degan.worker.process.origin import OWN_PROCESS, Origin
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import Progress
 from degan.worker.rehearse import rehearse
+from degan.worker.script.setup import ScriptSetup
 from degan.worker.setup import Setup
 from peers.chaos.faults import Plan
 from peers.errors import BusError, DisagreementError, DuplicateError, LeaseExpiredError, PeersError, SetupError
@@ -42,6 +43,7 @@ class Incarnation:
         resume: `latest`, or the folder of a checkpoint; None for a fresh start.
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.
+        build: makes the setup, where that is not made from the settings, as for a script.
     """
 
     settings: degan.settings.Experiment
@@ -53,6 +55,7 @@ class Incarnation:
     resume: str | None = None
     may_take_over: bool = False
     is_first: bool = True
+    build: Callable[[], Setup] | None = None
 
     @property
     def folder(self) -> Path:
@@ -75,6 +78,13 @@ class Incarnation:
             f"worker {self.worker} of {settings.workers}: {len(setup.shard):,} samples, "
             f"{setup.learner.size:,} parameters, device {setup.learner.device}; nothing was started"
         )
+
+    def run(self) -> int:
+        """Train in this incarnation and those after it; returns the exit code. Raises as `live`."""
+        incarnation = self
+        while (code := incarnation.live()) is None:
+            incarnation = incarnation.next()
+        return code
 
     def live(self) -> int | None:
         """Train; returns the exit code, or None where the worker must begin another incarnation.
@@ -115,6 +125,7 @@ class Incarnation:
                 progress.start()
                 hooks = injector.begin, progress.note, progress.evaluating
                 loop = Loop(setup, mode, self.out, checkpoints, steps, self.signals, log, *hooks)
+                setup.watch(loop.record)
                 step = loop.run(may_be_late=self.resume is not None and attendance.is_kept(settings))
             except StopRequestedError as error:
                 log(f"stopped while waiting for the others: {error}")
@@ -131,9 +142,16 @@ class Incarnation:
                 if mode is not None:
                     mode.close()
 
+            if settings.is_script:
+                # The code after the script's loop may take hours, or fail.
+                site_report.leave(setup, self.out, step, self.console.warn)
+            setup.finish(None if loop.has_left else step)
             self.console.record("stopped" if loop.has_left else "finished")
             site_report.leave(setup, self.out, step, self.console.warn)
-            verdict.conclude(setup, self.out, step, self.console, self.signals)
+            if isinstance(setup, ScriptSetup):
+                setup.conclude(self.out, step, self.console, self.signals)
+            else:
+                verdict.conclude(setup, self.out, step, self.console, self.signals)
             if settings.run.share_verdict and not loop.has_left:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)
@@ -154,7 +172,7 @@ class Incarnation:
         """The worker's data and networks, and the faults that it is to inject."""
         trackers.check(self.settings)
         faults = script(os.environ, self.settings).for_worker(self.worker)
-        setup = Setup.build(self.settings, self.worker, origin=self.origin)
+        setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
         for line in [*setup.found.lines(), *held_out.check(self.settings, setup.found)]:
             self.console.log(line)
         # A fork has its data from the launcher's preparation, which has looked at the memory for all workers.

@@ -17,11 +17,12 @@ from typing import Any
 
 import degan.settings
 from degan.errors import UsageError
+from degan.metrics.metric import Metric
 from degan.runtime.mode import Arrays, HasRounds, Mode
 from degan.runtime.on_rounds.link import DesertedError
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice
-from degan.training.schedule import share
+from degan.training.protocol import LeftError
 from degan.utils.command_names import resume_option
 from degan.worker import describe
 from degan.worker.best_round import BestRound
@@ -104,6 +105,8 @@ class Loop:
         try:
             with self._monitor.tracking(step):
                 step = self._train(step)
+        except LeftError as error:
+            return self._drop_step(error)
         except (BusError, LeaseExpiredError):
             self._save_last_round()
             raise
@@ -123,7 +126,7 @@ class Loop:
     def _train(self, step: int) -> int:
         """The steps after `step`; returns the last one."""
         settings, mode, stop, monitor = self._settings, self._mode, self._stop, self._monitor
-        steps, optimiser = settings.run.steps, settings.optimiser
+        steps = settings.run.steps
         periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
 
         self._share_cores()
@@ -141,8 +144,7 @@ class Loop:
             step += 1
             self._share_cores()
             self._before_step(step)
-            if optimiser.schedule or optimiser.warm_up:
-                self._setup.learner.scale_rates(share(optimiser, step, steps))
+            self._setup.begin_step(step)
 
             # Train, and exchange with the peers.
             began_s = time.monotonic()
@@ -235,10 +237,22 @@ class Loop:
         self._log(f"stopped after step {step}, {answer.value}; continue with {resume_option()}")
         return step
 
+    def _drop_step(self, error: LeftError) -> int:
+        """Leave in the middle of a step, of which nothing is saved; returns the step of the newest checkpoint."""
+        self._mode.leave(is_together=False)
+        self.has_left = True
+        step = max(self._checkpoints.steps(), default=0)
+        self._log(f"{error}, so this worker leaves the others; {resume_option()} continues after step {step}")
+        return step
+
+    def record(self, step: int, metrics: list[Metric]) -> None:
+        """Write metrics that a script has measured, during `run` or after it."""
+        self._monitor.record(step, metrics)
+
     def _share_cores(self) -> None:
         """Leave their cores to the other workers of this host, of which more may have come."""
-        # Of several workers in one process, one at a time computes.
-        if not self._setup.origin.is_thread:
+        # Of several workers in one process, one at a time computes. A script chooses its own threads.
+        if not self._setup.origin.is_thread and not self._settings.is_script:
             self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
 
     # --- checkpoints --------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from degan.data.splits import check_all_held, class_counts, split
 from degan.errors import UsageError
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import evaluator_of
+from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models import classifiers
 from degan.models.custom import check_range
@@ -46,6 +47,7 @@ from degan.training.flat import count
 from degan.training.learner import Learner
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import OwnGenerator, seeded
+from degan.training.schedule import share
 from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import seed_libraries, spawn_seed
 from degan.worker.process import inherited
@@ -243,6 +245,18 @@ class Setup:
             saved_once = frozen if self.learner.frozen.is_saved_once else {}
         model = learner_state.model_tensors(self.learner, frozen)
         return Checkpoint(step, model, optimiser, more, degan.settings.agreed(self.settings), saved_once)
+
+    def begin_step(self, step: int) -> None:
+        """Before each step: follow the schedule of the learning rates."""
+        optimiser = self.settings.optimiser
+        if optimiser.schedule or optimiser.warm_up:
+            self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
+
+    def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
+        """Before the loop: take the function that writes a step's metrics; only a script measures by itself."""
+
+    def finish(self, step: int | None) -> None:
+        """After the loop, which has ended with the final model of this step, or has been left; here nothing follows."""
 
     def _has_the_samples_of(self, checkpoint: Checkpoint) -> bool:
         before = checkpoint.agreed.get(SEATS, self.settings.workers)

@@ -22,6 +22,9 @@ def check_data(experiment: Experiment, code: str | None, commands: Commands, log
     Raises:
         UsageError: the line with which the run would stop.
     """
+    if experiment.is_script:
+        log.show("data and networks: not checked, because only the running script has them")
+        return
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
         file = Path(folder) / FILE
         local = degan.settings.changed(experiment, peers=experiment.workers, security={})

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import Experiment, code_option
+from degan.settings import Experiment, code_option, script
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS
 from degan.utils.paths import run_folder
@@ -112,7 +112,7 @@ class Plan:
     @property
     def code_words(self) -> list[str]:
         """The option that gives a person's own code to the packages below."""
-        return [] if self.code is None else ["--code", self.code]
+        return code_option.words(self.code)
 
     def worker_words(self, number: int, resume: bool) -> list[str]:
         """The words after the command of worker `number`."""
@@ -142,10 +142,12 @@ class Plan:
 
 def experiment_of(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:
     """The settings of a run; the arguments are as of `make`. Raises UsageError."""
-    file = degan.settings.chosen_file(file, os.environ)
+    file = degan.settings.file_for(file, os.environ, code)
     more = [f"peers={workers}"] if workers is not None else []
     experiment = degan.settings.load(file, [*overrides, *more], code=code)
-    if experiment.mode.is_own and code is None:
+    if experiment.is_script and not code_option.is_script(code):
+        raise UsageError("classifier.name: script trains by your own script; give its file with --script FILE")
+    if experiment.mode.is_own and code is None and file is not None:
         kept = next(Path(file).glob(f"w*/{CODE}"), None) if Path(file).is_dir() else None
         copy = f"; {kept} has a copy" if kept else ""
         name = experiment.mode.__struct_config__.tag
@@ -188,7 +190,12 @@ def make(
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
+    if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
+        # Until the script says how many passes it wants.
+        experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)
     check_folder(folder, experiment, resume)
+    if experiment.is_script and per_process is not None:
+        raise UsageError("--per-process: each worker of a script needs a process of its own; leave it out")
     program = servers.find(bus)
     isolated = _check_processes(isolated, per_process)
     if port is not None:
@@ -198,7 +205,7 @@ def make(
     options += ["--port", str(port)] if port is not None else []
     options += ["--isolated"] if isolated else []
     options += ["--per-process", str(per_process)] if per_process is not None else []
-    options += ["--code", code] if code is not None else []
+    options += code_option.words(code)
     return Plan(
         experiment=experiment,
         out=folder,

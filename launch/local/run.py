@@ -73,7 +73,8 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
                 raise
             board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
-                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update).run()
+                goes_on = plan.experiment.is_script
+                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, goes_on).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")
             return interrupted.exit_code
@@ -105,7 +106,8 @@ def _start(
         folder.write(ENVIRONMENT, environment.describe(command_line, redis))
     except OSError as error:
         raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
-    _prepare(plan, folder, fleet, log, interrupts)
+    if not plan.experiment.is_script:
+        _prepare(plan, folder, fleet, log, interrupts)
     log_start(log, plan.workers, plan.resume, folder.path)
     fleet.start()
 

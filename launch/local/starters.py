@@ -45,7 +45,7 @@ class Starter(Protocol):
 
 def starter_of(plan: Plan) -> Starter:
     """The plan's way to start workers."""
-    return Isolated(plan) if plan.isolated else Forks(plan)
+    return Isolated(plan) if plan.isolated or plan.experiment.is_script else Forks(plan)
 
 
 class Isolated:
@@ -53,21 +53,31 @@ class Isolated:
 
     def __init__(self, plan: Plan) -> None:
         self._commands, self._code_words = plan.commands, plan.code_words
+        self._environment = _environment_of(plan)
         self._started: list[processes.Process] = []
 
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
         return processes.start([*self._commands.prepare, "--config", str(settings), *self._code_words], output, errors)
 
     def start(self, groups: Sequence[Sequence[Call]]) -> Sequence[processes.Process]:
-        environment = processes.environment_for_degan(one_thread=True)
         for (call,) in groups:
             with open(call.log, "ab") as log:
                 command = [*self._commands.worker, *call.words]
-                self._started.append(processes.start(command, log, environment=environment))
+                self._started.append(processes.start(command, log, environment=self._environment))
         return self._started
 
     def close(self) -> None:
         processes.stop(self._started, None, 0.0)
+
+
+def _environment_of(plan: Plan) -> dict[str, str]:
+    """The environment of a worker. A script has its share of the cores, and a single one all, as without degan."""
+    settings = plan.experiment
+    environment = processes.environment_for_degan(one_thread=not settings.is_script)
+    if settings.is_script and (count := settings.workers * settings.script.ranks) > 1:
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        environment.setdefault("OMP_NUM_THREADS", str(max(1, cores // count)))
+    return environment
 
 
 class Forks:

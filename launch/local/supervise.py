@@ -6,6 +6,7 @@ The events and their effects:
 | --- | --- | --- |
 | every worker exits 0 | | 0 |
 | a worker exits by itself with an error | are stopped at once | the worker's |
+| the same in a run of a script | go on | the worker's |
 | a worker has lost all of its peers and ends alone (3) | go on, if there are any | 3 |
 | a worker is killed by a signal (a dead machine) | go on; it may be restarted by hand | 1 |
 | Ctrl-C, SIGTERM or a closed terminal | agree on a step, save, end | 128 + the signal |
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from degan.utils.console import FIX, ISOLATED
-from degan.utils.logs import Log
+from degan.utils.logs import Log, undated
 from launch import processes
 from launch.interrupts import Interrupts
 from launch.local.fleet import AnyFleet, Worker
@@ -50,12 +51,18 @@ class Supervisor:
         log: Log,
         limits: Limits,
         update: Callable[[], None],
+        goes_on: bool = False,
     ) -> None:
-        """`update` is called several times a second, for the display. A fleet on hosts has no `servers` here."""
+        """`update` is called several times a second, for the display. A fleet on hosts has no `servers` here.
+
+        With `goes_on` a worker's error ends no other worker.
+        """
         self._fleet, self._servers, self._interrupts = fleet, servers, interrupts
         self._log, self._limits, self._update = log, limits, update
         self._lost: list[Worker] = []
         self._alone: list[Worker] = []
+        self._goes_on = goes_on
+        self._failed: list[Worker] = []
         self._awaited: list[int] = []
 
     def run(self) -> Ending:
@@ -67,6 +74,8 @@ class Supervisor:
                     self._log_alone(worker)
                 elif worker.code is not None and worker.code < 0:
                     self._log_died(worker)
+                elif worker.code and self._goes_on:
+                    self._log_left_out(worker)
                 elif worker.code:
                     failed.append(worker)
             if failed:
@@ -103,6 +112,12 @@ class Supervisor:
             f"({processes.how_it_ended(worker.code)}). Its log: {worker.log}"
         )
 
+    def _log_left_out(self, worker: Worker) -> None:
+        self._failed.append(worker)
+        others = "; the others continue" if self._fleet.running else ""
+        said = undated("".join(worker.last_lines()[-1:]))
+        self._log.log(f"worker {worker.number} has failed{others}: {said}")
+
     def _log_failed(self, worker: Worker, how: str, more: str = "") -> None:
         why = f"worker {worker.number} {how}"
         self._log.log(why + more)
@@ -121,6 +136,9 @@ class Supervisor:
     def _all_ended(self) -> Ending:
         for worker in self._lost:
             self._log_failed(worker, f"had died: {processes.how_it_ended(worker.code)}")
+        for worker in self._failed[:1]:
+            self._log_failed(worker, f"had failed ({processes.how_it_ended(worker.code)})")
+            return Ending(worker.code or 1, worker)
         if self._alone:
             return Ending(ISOLATED, alone=tuple(self._alone))
         return Ending(1 if self._lost else 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -32,6 +33,9 @@ class Signals:
 
     def install(self, is_site: bool = False) -> None:
         """Install the handlers. A site of a study stops nobody else, so SIGUSR2 only makes it leave."""
+        if threading.current_thread() is not threading.main_thread():
+            # A script has the main thread, in which they were installed before it began.
+            return
         for name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGHUP"):
             if not hasattr(signal, name):
                 continue

@@ -1,0 +1,70 @@
+"""Common initial weights for learners that each build their own, as a script does: those of the lowest worker.
+
+That worker posts them on a board after the rendezvous. Where not all workers follow each other, each one posts what it
+has read, so the weights spread over the graph.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+
+from degan.storage.runs.provenance import INITIAL
+from degan.training.learner import Learner
+from peers.bus.door import Bus
+from peers.errors import BusError, StalledError
+from peers.session.states import POLL_S, fetch_state, layout_of, post_state
+from peers.types import Sought
+
+
+class FirstWeights:
+    """One worker's part in it.
+
+    Args:
+        fingerprint: of the run.
+    """
+
+    def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
+        self._bus, self._learner = bus, learner
+        self._layout = layout_of(fingerprint, learner.sizes)
+
+    def give(self) -> None:
+        """Post this worker's weights. Raises BusError."""
+        vectors, counters = self._learner.state()
+        post_state(self._bus, self._layout, INITIAL, 0, vectors, {"counters": counters})
+
+    def take(self, peers: Mapping[int, str]) -> bool:
+        """Load the weights from one of these incarnations; returns whether one has them. Raises MessageError."""
+        for peer, incarnation in sorted(peers.items()):
+            with contextlib.suppress(BusError):
+                if found := fetch_state(self._bus, self._layout, peer, Sought(incarnation, 0, 0, INITIAL)):
+                    self._learner.load(found[0], found[1].get("counters", {}))
+                    return True
+        return False
+
+    def wait(self, peers: Mapping[int, str], lease_s: float, timeout_s: float, check: Callable[[], None]) -> None:
+        """As `take`, until they are there.
+
+        Args:
+            check: called between two looks; raises the failure of another thread.
+
+        Raises:
+            StalledError: they have not come in time, or within a lease after a peer has gone.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        while not self.take(peers):
+            check()
+            if not self._are_here(peers):
+                deadline_s = min(deadline_s, time.monotonic() + lease_s)
+            if time.monotonic() >= deadline_s:
+                raise StalledError(f"worker {', '.join(map(str, sorted(peers)))} has not sent the initial weights")
+            time.sleep(POLL_S)
+
+    def _are_here(self, peers: Mapping[int, str]) -> bool:
+        here = {}
+        for server, group in enumerate(self._bus.servers):
+            with contextlib.suppress(BusError):
+                leases = self._bus.leases(server, met) if (met := [one for one in group if one in peers]) else {}
+                here |= {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
+        return here == dict(peers)

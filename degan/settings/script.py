@@ -1,0 +1,172 @@
+"""The settings of a run with `--script`: their defaults, and those that a script's own loop cannot honour.
+
+A step is one pass of the script's loop. It may take hours, and far longer at one site than at another. So by default
+no round has a deadline, no update is refused for its size, and a dead worker is known by its lease alone.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan.errors import SettingsError
+from degan.settings.schema.data import Data, Own
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Optimiser
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.gossip import Gossip, NoNoise
+from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
+from degan.settings.schema.modes.one_shot import OneShot
+from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.settings.schema.script import Script
+
+# How long a live worker may take for one pass.
+LONGEST_PASS_S = 7 * 86_400.0
+# The algorithms of degan that do more than train and average, each with what it needs.
+NEEDS = {
+    "FedProx": "corrects each gradient",
+    "Scaffold": "corrects each gradient",
+    "GradientTracking": "exchanges each gradient",
+    "FedNova": "counts the optimiser's steps",
+    "Mixture": "draws from degan's own generators",
+    MultiDiscriminator.__name__: "exchanges each gradient of a GAN",
+    Cellular.__name__: "takes each step of a GAN itself",
+    OneShot.__name__: "distils degan's own classifiers",
+}
+AVERAGING = "federated, fedadam, diloco, slowmo, gossip or partial_exchange"
+RUN = {"log_every": 1, "checkpoint_every": 1, "evaluate_every": 0, "snapshot_every": 0, "keep_best": False}
+BUS = {"stall_timeout_s": LONGEST_PASS_S, "finish_timeout_s": LONGEST_PASS_S, "norm_gate": 0.0}
+
+
+def arguments_override(words: Sequence[str]) -> str:
+    """The `--set` that gives these words to the script."""
+    return f"script.arguments={json.dumps(list(words), ensure_ascii=False)}"
+
+
+def begun(data: dict[str, Any], file: str) -> dict[str, Any]:
+    """An experiment file's blocks, which may be none, as the overrides find them."""
+    name = re.sub(r"[^A-Za-z0-9._-]", "_", Path(file).stem).lstrip("._-")[:64] or "script"
+    return {"name": name, "mode": {"name": "federated"}, **data}
+
+
+def complete(data: dict[str, Any], mode: type | None, sets_steps: bool) -> None:
+    """Add the defaults to the blocks, after the overrides.
+
+    Args:
+        mode: the settings of the chosen mode; None for an unknown one.
+        sets_steps: whether an override has set `run.steps`.
+    """
+    run, bus, script, block = (_block(data, key) for key in ("run", "bus", "script", "data"))
+    if sets_steps or "steps" not in run:
+        script["sets_steps"] = not sets_steps
+    run.setdefault("steps", 1)
+    _add(run, RUN)
+    _add(bus, BUS)
+    _add(block, {"split": {"kind": "own"}})
+
+    roots = block.get("root")
+    _add(data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": 60.0})
+    if isinstance(data["peers"], int) and data["peers"] > 1:
+        # The workers of this machine begin without one whose script has failed.
+        bus.setdefault("begin_with", 1)
+
+    if mode is not None and hasattr(mode, "local_steps"):
+        _add(_block(data, "mode"), {"local_steps": 1})
+    if mode is not None and issubclass(mode, Federated):
+        _add(_block(data, "mode"), {"fraction": 1.0})
+        deadline = _block(_block(data, "mode"), "deadline")
+        deadline.setdefault("ceiling_s", LONGEST_PASS_S)
+        deadline.setdefault("floor_s", deadline["ceiling_s"])
+
+
+def _block(data: dict[str, Any], key: str) -> dict[str, Any]:
+    """A block to add to. A value of another type stays, and is refused later."""
+    found = data.setdefault(key, {})
+    return found if isinstance(found, dict) else {}
+
+
+def _add(block: dict[str, Any], defaults: dict[str, Any]) -> None:
+    block.update(defaults | block)
+
+
+def check_algorithm(settings: Experiment) -> None:
+    """Refuse a built-in algorithm that needs more of a script than its weights. Raises SettingsError."""
+    mode = settings.mode
+    for kind in type(mode).__mro__ if settings.is_script else ():
+        if (need := NEEDS.get(kind.__name__)) and not getattr(kind, "is_own", True):
+            raise SettingsError(
+                f"mode.name: {mode.__struct_config__.tag} {need}, and a script gives only its weights after each "
+                f"pass; choose one that averages: {AVERAGING}"
+            )
+
+
+def check(settings: Experiment) -> None:
+    """Refuse the settings that would have no effect on a script.
+
+    Raises:
+        SettingsError: names the key.
+    """
+    if not settings.is_script:
+        if settings.script != Script():
+            raise SettingsError("script: belongs to a run of your own script; add --script FILE, or leave it out")
+        return
+
+    for key, why in _unusable(settings):
+        raise SettingsError(f"{key}: {why}; leave it out")
+
+
+def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
+    mode, run, asked = settings.mode, settings.run, optional(settings.mode)
+    one_pass = "a round is one pass of the script's loop"
+    if isinstance(mode, PartialExchange) and mode.exchange == "gradients":
+        yield "mode.exchange", "gradients needs each gradient, and a script gives only its weights after each pass"
+    if isinstance(mode, Gossip) and not isinstance(mode.noise, NoNoise):
+        yield "mode.noise", "degan cannot account for the steps of a script; add the noise there, as Opacus does"
+    if asked.local_steps != 1:
+        yield "mode.local_steps", one_pass
+    if asked.local_time_s is not None:
+        yield "mode.local_time_s", one_pass
+    if isinstance(mode, Federated):
+        if mode.stragglers.fraction:
+            yield "mode.stragglers", one_pass
+        if mode.optimiser_state != "keep":
+            yield "mode.optimiser_state", "the optimiser is the script's own"
+        if mode.sampling == "balanced" or mode.weighting == "kl":
+            yield "mode.weighting" if mode.weighting == "kl" else "mode.sampling", "degan sees no labels of a script"
+
+    for key in _changed(settings.optimiser, Optimiser()):
+        yield f"optimiser.{key}", "the optimiser is the script's own"
+    for key in _changed(settings.data, Data(name="own", split=Own()), but="root"):
+        yield f"data.{key}", "a script reads its data itself, and gets only data.root, from degan.data_root()"
+    if settings.init_from:
+        yield "init_from", "a script loads its initial weights itself, for example by degan.load(RUN, model)"
+    if settings.device != "auto":
+        yield "device", "a script chooses its device itself"
+    for key in ("patience", "keep_best", "evaluate_every", "snapshot_every", "evaluate_samples"):
+        if getattr(run, key):
+            yield f"run.{key}", "degan does not evaluate a script's model; the script does, by degan.score"
+
+
+def _changed(given: msgspec.Struct, default: msgspec.Struct, but: str = "") -> list[str]:
+    values = msgspec.structs.asdict(given)
+    return [key for key, value in msgspec.structs.asdict(default).items() if key != but and values[key] != value]
+
+
+def check_steps(settings: Experiment) -> None:
+    """Refuse a run on several machines whose length only the running script knows. Raises SettingsError."""
+    if settings.script.sets_steps:
+        raise SettingsError(
+            "run.steps: missing; all machines must know the number of passes before they run the script, so set it"
+        )
+
+
+def with_steps(settings: Experiment, steps: int) -> Experiment:
+    """The settings with another number of steps."""
+    return msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, steps=steps))

@@ -1,0 +1,86 @@
+"""What a script keeps over a resume beside its model: the objects of `keep=`, and the global random generators."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from degan.errors import UsageError
+from degan.training import state_tree
+from degan.training.random_generators import exchange, generators_of
+
+# The tensors of each object, by its place in `keep`; those of the generators come last.
+Kept = list[dict[str, torch.Tensor]]
+
+
+class KeptState:
+    """The state of one process of a script.
+
+    Args:
+        keep: objects with `state_dict` and `load_state_dict`, or generators of torch or numpy.
+        device: whose random generator is kept beside the CPU's.
+
+    Raises:
+        UsageError: `keep` has something else.
+    """
+
+    def __init__(self, keep: Any, device: torch.device):
+        if isinstance(keep, Mapping):
+            keep = list(keep.values())
+        self._objects = [one for one in keep if one is not None] if isinstance(keep, list | tuple) else [keep]
+        self._device = device
+        for one in self._objects:
+            has_state = hasattr(one, "state_dict") and hasattr(one, "load_state_dict")
+            if not has_state and not isinstance(one, torch.Generator | np.random.Generator):
+                raise UsageError(
+                    f"keep: a {type(one).__name__} has no state_dict and load_state_dict; give it both, or leave it out"
+                )
+
+    def saved(self) -> Kept:
+        """Copies on the CPU. Raises UsageError: a state has a value that only pickle could save."""
+        found = []
+        for one in self._objects:
+            try:
+                found.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
+            except TypeError as error:
+                raise UsageError(f"keep: the state of your {type(one).__name__} {error}") from None
+        generators = [random.getstate(), np.random.get_state(), exchange(generators_of(self._device))]
+        return [*found, state_tree.flatten(generators)]
+
+    def load(self, kept: Kept) -> None:
+        """The inverse of `saved`. Raises UsageError: it is of other objects."""
+        *states, (python, numpy, of_torch) = map(state_tree.unflatten, kept)
+        before, now = [kind for kind, _ in states], [type(one).__name__ for one in self._objects]
+        if before != now:
+            raise UsageError(
+                f"keep: the checkpoint has [{', '.join(before)}], and the script [{', '.join(now)}]; keep the same"
+            )
+        for one, (kind, state) in zip(self._objects, states, strict=True):
+            try:
+                _load(one, state)
+            except (ValueError, KeyError, RuntimeError) as error:
+                raise UsageError(f"keep: your {kind} does not fit the checkpoint: {error}") from None
+
+        random.setstate(python)
+        np.random.set_state(numpy)
+        for generator, state in zip(generators_of(self._device), of_torch, strict=False):
+            generator.set_state(state)
+
+
+def _state_of(one: Any) -> Any:
+    if isinstance(one, torch.Generator):
+        return one.get_state()
+    return one.bit_generator.state if isinstance(one, np.random.Generator) else one.state_dict()
+
+
+def _load(one: Any, state: Any) -> None:
+    if isinstance(one, torch.Generator):
+        one.set_state(state)
+    elif isinstance(one, np.random.Generator):
+        one.bit_generator.state = state
+    else:
+        one.load_state_dict(state)

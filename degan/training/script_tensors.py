@@ -1,0 +1,216 @@
+"""The tensors of a script's networks, by their names in a checkpoint: which are shared, and whether they still fit.
+
+| tensor | |
+| --- | --- |
+| a parameter that needs a gradient at the start | shared |
+| a saved buffer of floats, such as a running mean | shared |
+| BatchNorm's count of batches | shared as a counter |
+| a parameter that is frozen at the start | never sent; the same at all sites, and must not change |
+| one that `keep_local` names, and any other buffer | this site's own |
+
+A tensor is looked up by its name each time, because a script may move or cast its networks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from degan.errors import UsageError
+from degan.training.frozen import digest_of
+from degan.training.guard import LARGEST
+from degan.training.keep_local import local_tensors
+from degan.training.names import CLASSIFIER
+
+Tensors = dict[str, torch.Tensor]
+
+# By module and class, the attribute in which a wrapper has its network.
+WRAPPERS = {
+    ("torch.nn.parallel", "DistributedDataParallel"): "module",
+    ("torch.nn.parallel", "DataParallel"): "module",
+    ("torch._dynamo.eval_frame", "OptimizedModule"): "_orig_mod",
+    ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule"): "_module",
+}
+BATCH_COUNT = "num_batches_tracked"
+# Counters travel in one header.
+MOST_COUNTERS = 200
+
+
+class Entry(NamedTuple):
+    """A shared tensor: its names, of which a tied one has several, its shape, and its type as in `float32`."""
+
+    names: tuple[str, ...]
+    shape: tuple[int, ...]
+    dtype: str
+
+    @property
+    def size(self) -> int:
+        """Its number of float32 values."""
+        return torch.Size(self.shape).numel() * (2 if self.dtype.startswith("complex") else 1)
+
+
+class Layout(NamedTuple):
+    """The shared tensors in the order of their vectors, and the digest of the frozen ones ("" for none)."""
+
+    trained: tuple[Entry, ...]
+    statistics: tuple[Entry, ...]
+    counters: tuple[str, ...]
+    frozen: str
+
+    @property
+    def digest(self) -> str:
+        """Of the names and shapes. Sites may differ in their types."""
+        entries = [[(one.names, one.shape) for one in group] for group in (self.trained, self.statistics)]
+        return hashlib.sha256(repr((entries, self.counters)).encode()).hexdigest()[:16]
+
+
+def networks_of(model: object) -> dict[str, nn.Module]:
+    """The networks of `degan.rounds` by name, without their wrappers. Raises UsageError."""
+    given = model if isinstance(model, Mapping) else {CLASSIFIER: model}
+    if not given:
+        raise UsageError("model: the dict has no network")
+    for name, network in given.items():
+        if not isinstance(network, nn.Module):
+            raise UsageError(f"model: expected a torch.nn.Module or a dict of them, found {type(network).__name__}")
+        if not isinstance(name, str) or not name.isidentifier():
+            raise UsageError(f"model: the name {name!r} of a network must be a word, such as 'generator'")
+    return {name: unwrapped(network) for name, network in given.items()}
+
+
+def unwrapped(module: nn.Module) -> nn.Module:
+    """The network inside of DistributedDataParallel, `torch.compile` and their like."""
+    while (inner := _inner_name(module)) is not None:
+        module = getattr(module, inner)
+    return module
+
+
+def _inner_name(module: nn.Module) -> str | None:
+    for (home, name), inner in WRAPPERS.items():
+        # A wrapper whose module nobody has imported is not in use.
+        if isinstance(module, getattr(sys.modules.get(home), name, ())):
+            return inner
+    return None
+
+
+def _walk(module: nn.Module, name: str, path: str = "") -> Iterator[tuple[str, str, torch.Tensor]]:
+    """Each saved tensor with its name, which leaves out the wrappers, and with its path in the network."""
+    if (inner := _inner_name(module)) is not None:
+        yield from _walk(getattr(module, inner), name, f"{path}{inner}.")
+        return
+    unsaved = getattr(module, "_non_persistent_buffers_set", ())
+    for key, tensor in (*module._parameters.items(), *module._buffers.items()):
+        if tensor is not None and key not in unsaved:
+            yield f"{name}.{key}", path + key, tensor
+    for key, child in module._modules.items():
+        if child is not None:
+            yield from _walk(child, f"{name}.{key}", f"{path}{key}.")
+
+
+def tensors_of(networks: Mapping[str, nn.Module]) -> Tensors:
+    """All saved tensors as NETWORK.TENSOR; no copies."""
+    return {name: tensor for network, module in networks.items() for name, _, tensor in _walk(module, network)}
+
+
+def _check_usable(name: str, tensor: torch.Tensor) -> None:
+    if is_lazy(tensor) or tensor.is_meta:
+        raise UsageError(f"{name} has no values yet; call the model once, or load its weights, before degan.rounds")
+    if hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id"):
+        raise UsageError(f"{name} is sharded over the ranks, and rank 0 needs it whole; use DistributedDataParallel")
+
+
+class ScriptTensors:
+    """The tensors of a script's networks, as they are when its loop begins.
+
+    Args:
+        networks: as of `networks_of`; also an attribute.
+        keep_local: the patterns of the setting.
+
+    Attributes:
+        layout: of the shared tensors.
+        frozen: the names of the frozen parameters that are not local.
+
+    Raises:
+        UsageError: a tensor cannot be shared, nothing is trained, or a pattern matches nothing.
+    """
+
+    def __init__(self, networks: dict[str, nn.Module], keep_local: Sequence[str] = ()):
+        self.networks = networks
+        tensors = tensors_of(networks)
+        for name, tensor in tensors.items():
+            _check_usable(name, tensor)
+        paths = local_tensors(keep_local, networks)
+        local = {
+            id(tensor)
+            for network, module in networks.items()
+            for _, path, tensor in _walk(module, network)
+            if path in paths[network]
+        }
+
+        parameters = {id(one) for module in networks.values() for one in module.parameters()}
+        if not any(one.requires_grad for one in tensors.values() if id(one) in parameters):
+            raise UsageError("all parameters of the model are frozen; call requires_grad_(True) before degan.rounds")
+        shared = {name: one for name, one in tensors.items() if id(one) not in local}
+        weights = {name: one for name, one in shared.items() if id(one) in parameters}
+        buffers = {name: one for name, one in shared.items() if name not in weights}
+
+        self.frozen = [name for name, one in weights.items() if not one.requires_grad]
+        self.layout = Layout(
+            trained=_entries({name: one for name, one in weights.items() if one.requires_grad}),
+            statistics=_entries({name: one for name, one in buffers.items() if _is_statistic(one)}),
+            counters=tuple(name for name in buffers if name.endswith(f".{BATCH_COUNT}"))[:MOST_COUNTERS],
+            frozen=digest_of({name: tensors[name] for name in self.frozen}),
+        )
+        self._shapes = {name: tuple(one.shape) for name, one in tensors.items()}
+        self._frozen_sums = sums_of([tensors[name] for name in self.frozen])
+
+    def now(self) -> Tensors:
+        """As `tensors_of`. Raises UsageError: a tensor is new, gone, or of another shape."""
+        tensors = tensors_of(self.networks)
+        shapes = {name: tuple(one.shape) for name, one in tensors.items()}
+        if shapes != self._shapes:
+            name = min(one for one in shapes.keys() | self._shapes.keys() if shapes.get(one) != self._shapes.get(one))
+            before, after = (str(one.get(name, "not there")) for one in (self._shapes, shapes))
+            raise UsageError(
+                f"{name} was {before} when the loop began, and now it is {after}; build the whole model before the loop"
+            )
+        return tensors
+
+    def check_frozen(self, tensors: Tensors) -> None:
+        """Refuse frozen parameters that have changed: the sites would part silently. Raises UsageError."""
+        sums = zip(self.frozen, sums_of([tensors[name] for name in self.frozen]), self._frozen_sums, strict=True)
+        changed = [name for name, now, before in sums if now != before]
+        if changed:
+            raise UsageError(
+                f"{changed[0]} was frozen when the loop began, so it is not shared, and it has changed since; unfreeze "
+                "or cast it before the loop, or name it in keep_local"
+            )
+
+
+def _entries(tensors: Tensors) -> tuple[Entry, ...]:
+    names: dict[int, list[str]] = {}
+    for name, tensor in tensors.items():
+        names.setdefault(id(tensor), []).append(name)
+    return tuple(
+        Entry(tuple(group), tuple(tensors[group[0]].shape), str(tensors[group[0]].dtype).removeprefix("torch."))
+        for group in names.values()
+    )
+
+
+def _is_statistic(buffer: torch.Tensor) -> bool:
+    # The mean of a mask's infinities, or of the largest floats, is not finite.
+    return buffer.is_floating_point() and not buffer.is_sparse and bool((buffer.float().abs() < LARGEST).all())
+
+
+@torch.no_grad()
+def sums_of(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """The sum of each tensor's bits, as integers. It is computed where the tensor is, and shows nearly any change."""
+    widths = {1: torch.int8, 2: torch.int16}
+    bits = (one.detach().reshape(-1).contiguous().view(widths.get(one.element_size(), torch.int32)) for one in tensors)
+    sums = [one.sum(dtype=torch.int64) for one in bits]
+    return [int(one) for one in sums]

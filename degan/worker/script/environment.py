@@ -1,0 +1,88 @@
+"""The environment variables of a script, and the processes of its other ranks."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from degan.errors import UsageError
+from degan.settings import Experiment
+from degan.utils import die_with_parent
+
+DATA_ROOT, ROUNDS, FIRST_WEIGHTS = "DEGAN_DATA_ROOT", "DEGAN_ROUNDS", "DEGAN_FIRST_WEIGHTS"
+WORKER, WORKER_PID = "DEGAN_WORKER", "DEGAN_WORKER_PID"
+OF_RANKS = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
+
+
+def data_root(default: str | os.PathLike[str] | None = None) -> Path:
+    """The folder with this site's data: `data.root`, or the `--root` of `degan join`.
+
+    Args:
+        default: the folder where none is set, as in a plain `python train.py` without `$DEGAN_DATA_ROOT`.
+
+    Raises:
+        UsageError: there is neither.
+    """
+    root = os.environ.get(DATA_ROOT) or default
+    if root is None:
+        fix = "set data.root, or give degan join --root DIR" if WORKER_PID in os.environ else f"set {DATA_ROOT}"
+        raise UsageError(f"degan.data_root() has no folder; {fix}, or give it a default: degan.data_root('data')")
+    return Path(root)
+
+
+def of_site(settings: Experiment, worker: int) -> dict[str, str]:
+    """The variables that a worker sets for its script. Raises UsageError: the data's folder is missing."""
+    found = {WORKER: str(worker), WORKER_PID: str(os.getpid())}
+    if (root := settings.data.folder) is not None:
+        path = Path(root).expanduser().absolute()
+        if not path.exists():
+            raise UsageError(f"data.root: {root} does not exist; give the folder with this site's data")
+        found[DATA_ROOT] = str(path)
+    return found
+
+
+def alone(settings: Experiment, steps: int, first: Path | None = None) -> dict[str, str]:
+    """The environment in which this worker's script trains alone.
+
+    Args:
+        steps: the number of its passes.
+        first: a safetensors file with the weights that its first pass begins with.
+    """
+    found = {name: value for name, value in os.environ.items() if name not in (WORKER_PID, FIRST_WEIGHTS, *OF_RANKS)}
+    return found | {ROUNDS: str(steps)} | ({FIRST_WEIGHTS: str(first.absolute())} if first else {})
+
+
+def is_under_torchrun() -> bool:
+    return "TORCHELASTIC_RUN_ID" in os.environ
+
+
+def of_ranks(ranks: int) -> list[dict[str, str]]:
+    """The variables that torchrun would give to each of so many processes on this machine."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    return [
+        dict(zip(OF_RANKS, map(str, (rank, rank, ranks, ranks, 0, "127.0.0.1", port)), strict=True))
+        | {"TORCHELASTIC_RUN_ID": "none"}
+        for rank in range(ranks)
+    ]
+
+
+def start(command: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None) -> subprocess.Popen[bytes]:
+    """Run a script with its arguments, as `python` does, in a process that ends with this one. For the main thread."""
+    # With this variable a script would not find the modules beside it.
+    environment = {name: value for name, value in environment.items() if name != "PYTHONSAFEPATH"}
+    wrapper = [sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid())]
+    # In a session of its own, so that Ctrl-C reaches the worker alone.
+    return subprocess.Popen([*wrapper, sys.executable, *command], env=environment, cwd=cwd, start_new_session=True)
+
+
+def start_ranks(
+    command: Sequence[str], ranks: int, environment: Mapping[str, str], cwd: Path | None = None
+) -> list[subprocess.Popen[bytes]]:
+    """As `start`, once for each rank."""
+    return [start(command, {**environment, **own}, cwd) for own in (of_ranks(ranks) if ranks > 1 else [{}])]

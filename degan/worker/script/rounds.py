@@ -1,0 +1,264 @@
+"""`degan.rounds`: the loop over epochs of a user's script, in which each pass is one round of a run.
+
+| the script runs | a pass begins with |
+| --- | --- |
+| as plain `python train.py` | the result of the pass before; there is no server, and nothing is saved |
+| in a worker, as its only process or rank 0 | the shared weights |
+| as another rank of a worker | the weights of rank 0 |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import operator
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn
+
+import safetensors.torch
+import torch
+from torch import nn
+
+from degan.errors import UsageError
+from degan.training.kept_state import KeptState
+from degan.training.script_learner import copy_into
+from degan.training.script_tensors import ScriptTensors, networks_of, sums_of, tensors_of
+from degan.worker.script import environment, ranks, site
+from degan.worker.script.place import Call
+from degan.worker.script.site import Site, StopScript
+from degan.worker.script.turns import Finished, Train, Trained
+
+TRAIN, FINISH, STOP = "train", "finish", "stop"
+# So many passes may change nothing at the start, as with a learning rate that begins at 0.
+MOST_IDLE_PASSES = 2
+
+
+class Rounds:
+    """The passes of a script that trains alone, and the interface of all. Iterate over it, or call its methods.
+
+    Attributes:
+        networks: by name, without wrappers such as DistributedDataParallel; a single one is `classifier`.
+        index: of the open pass, from 0; between passes, of the next one.
+        is_open: whether a pass is going on.
+        is_finished: whether the model has the final weights.
+        rank: of this process.
+        site: the worker of this process; None for a script that trains alone, and at other ranks than 0.
+    """
+
+    site: Site | None = None
+
+    def __init__(self, networks: dict[str, nn.Module], total: int):
+        self.networks, self._total = networks, total
+        self.index, self.rank = 0, ranks.rank()
+        self.is_open = self.is_finished = self._has_left = self._is_ready = False
+        self._figures: dict[str, float] = {}
+
+    def __len__(self) -> int:
+        """The number of passes of the whole run."""
+        return self._total
+
+    def __iter__(self) -> Iterator[int]:
+        try:
+            while (index := self.begin()) is not None:
+                yield index
+        finally:
+            self.leave()
+
+    def begin(self) -> int | None:
+        """End the open pass, and begin the next one; returns its index, or None where the loop is over."""
+        self.end()
+        if not self._is_ready and not self.is_finished and not self._has_left:
+            self._advance(has_trained=False)
+        self.is_open, self._is_ready = self._is_ready, False
+        return self.index if self.is_open else None
+
+    def end(self) -> None:
+        """End the open pass now. The model then has the weights of the next pass, or the final ones."""
+        if self.is_open:
+            self.is_open = False
+            self._advance(has_trained=True)
+
+    def finish(self) -> None:
+        """End the open pass, and leave the run if it has more."""
+        self.end()
+        self.leave()
+
+    def leave(self) -> None:
+        """Leave the run, unless it is over. The open pass does not count."""
+        self.is_open = self._is_ready = False
+        self._has_left = not self.is_finished
+        if self.site is not None:
+            self.site.leave()
+
+    def note(self, **figures: float) -> None:
+        """Show training figures of the open pass, such as its loss, in the log, the live table and the report."""
+        self._figures |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
+
+    def _advance(self, has_trained: bool) -> None:
+        """Make the next pass ready, or finish."""
+        self.index += has_trained
+        self._is_ready = self.index < self._total
+        self.is_finished = not self._is_ready
+
+
+class WorkerRounds(Rounds):
+    """The passes of one process of a worker.
+
+    Raises:
+        UsageError: the networks or `keep` cannot be used.
+    """
+
+    def __init__(self, networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any, call: Call):
+        self.site, self._ranks, self._call = site.current(), ranks.Ranks(), call
+        if (self.site is None) == (self._ranks.rank == 0):
+            raise UsageError(
+                "the worker must be rank 0, and this process is a child of it; instead of starting processes in the "
+                "script, use --set script.ranks=N or torchrun"
+            )
+
+        terms = (self.site.agree_on_steps(total), self.site.settings.keep_local) if self.site else None
+        total, keep_local = self._ranks.tell(terms)
+        super().__init__(networks, total)
+        self._tensors = ScriptTensors(networks, keep_local)
+        self._changing = [name for name in self._tensors.now() if name not in set(self._tensors.frozen)]
+        device = next(one.device for one in self._tensors.now().values() if one.requires_grad)
+        self._kept = KeptState(keep, device)
+        self._sums: list[int] = []
+        self._idle_passes: int | None = 0
+
+        kept = self._ranks.gather(self._kept.saved())
+        if self.site is not None:
+            self.site.kept = kept
+            self.site.prepare(self._tensors, samples)
+
+    def _advance(self, has_trained: bool) -> None:
+        try:
+            kept = self._ranks.gather(self._kept.saved()) if has_trained else None
+            news = self._ask(self.site, kept) if self.site is not None else None
+            kind, index, restored = self._ranks.tell(news)
+            if kind == STOP:
+                self._has_left = True
+                raise StopScript(0)
+
+            self._ranks.share(self._tensors.now(), self._changing)
+            if restored:
+                self._kept.load(self._ranks.own_of(restored))
+        except UsageError as error:
+            self._has_left = True
+            _refuse(self._call.refusal(error))
+        self.index, self._is_ready, self.is_finished = index, kind == TRAIN, kind == FINISH
+        self._sums = self._changing_sums()
+
+    def _ask(self, site: Site, kept: Any) -> tuple[str, int, Any]:
+        """Give the worker the result of a pass, if any, and load what follows; returns the news for all ranks."""
+        if kept is None:
+            message = site.start()
+        else:
+            self._call.check_kept()
+            site.learner.pull()
+            self._check_trained(site)
+            site.kept, figures, self._figures = kept, self._figures, {}
+            message = site.answer(Trained(figures))
+        if not isinstance(message, Train | Finished):
+            return STOP, 0, None
+
+        site.learner.push()
+        restored, site.is_restored = site.kept if site.is_restored else None, False
+        return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
+
+    def _changing_sums(self) -> list[int]:
+        """Sums that show whether a pass has changed the model; not computed once one has."""
+        tensors = self._tensors.now()
+        return [] if self._idle_passes is None or not self.site else sums_of([tensors[name] for name in self._changing])
+
+    def _check_trained(self, site: Site) -> None:
+        """Refuse a loop that trains something else than it shares. Raises UsageError."""
+        if self._idle_passes is None or self._changing_sums() != self._sums:
+            self._idle_passes = None
+            return
+        self._idle_passes += 1
+        fix = "train the model that degan.rounds was given, and no copy of it"
+        if self._idle_passes > MOST_IDLE_PASSES or self._idle_passes == self._total:
+            raise UsageError(f"no pass of the loop has changed the model; {fix}")
+        site.console.warn(f"pass {site.step} has not changed the model; {fix}")
+
+
+class _Process:
+    """Holds the loop of this process."""
+
+    loop: Rounds | None = None
+
+
+def current() -> Rounds | None:
+    """The newest loop of this process."""
+    return _Process.loop
+
+
+def forget() -> None:
+    """Before a worker runs a script in this process."""
+    _Process.loop = None
+
+
+def rounds(
+    model: nn.Module | Mapping[str, nn.Module], samples: int, rounds: int | None = None, keep: Any = ()
+) -> Rounds:
+    """The loop over the epochs of your script: `for epoch in degan.rounds(model, samples=len(data), rounds=10):`.
+
+    At the top of each pass the model has the shared weights, and after the loop the final ones. It yields the number
+    of the pass from 0, as `range` does; after a resume or a late join it begins with a later one.
+
+    Args:
+        model: a network, or several by name. It may be compiled or wrapped in DistributedDataParallel.
+        samples: how many this site trains on, which is its weight in the mean.
+        rounds: the number of passes, unless `run.steps` is set.
+        keep: what a resume needs beside the model: the optimiser, the scheduler, anything with a `state_dict`.
+
+    Raises:
+        UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows the line.
+    """
+    call, is_in_worker = Call(model), environment.WORKER_PID in os.environ
+    try:
+        networks, samples = networks_of(model), _count("samples", samples, least=1)
+        total = None if rounds is None else _count("rounds", rounds, least=0)
+        if not is_in_worker:
+            _Process.loop = _alone(networks, total, keep)
+        elif _Process.loop is not None:
+            raise UsageError("degan.rounds is called a second time, and a worker has one loop; put all phases into it")
+        else:
+            _Process.loop = WorkerRounds(networks, samples, total, keep, call)
+    except UsageError as error:
+        if not is_in_worker:
+            raise
+        _refuse(call.refusal(error))
+    return _Process.loop
+
+
+def _alone(networks: dict[str, nn.Module], total: int | None, keep: Any) -> Rounds:
+    if text := os.environ.get(environment.ROUNDS):
+        total = _count(environment.ROUNDS, int(text) if text.isdecimal() else text, least=0)
+    if total is None:
+        raise UsageError("the number of passes is missing; add rounds=N to degan.rounds")
+    KeptState(keep, torch.device("cpu"))
+
+    if path := os.environ.get(environment.FIRST_WEIGHTS):
+        tensors = tensors_of(networks)
+        frozen = [name for name, one in tensors.items() if isinstance(one, nn.Parameter) and not one.requires_grad]
+        copy_into(tensors, safetensors.torch.load_file(path), optional=frozen)
+    return Rounds(networks, total)
+
+
+def _count(name: str, value: Any, least: int) -> int:
+    with contextlib.suppress(TypeError):
+        if not isinstance(value, bool) and least <= operator.index(value) < 2**48:
+            return operator.index(value)
+    shown = repr(value) if isinstance(value, int | float | str) else f"a {type(value).__name__}"
+    raise UsageError(f"{name}: expected a whole number of at least {least}, found {shown}")
+
+
+def _refuse(error: UsageError) -> NoReturn:
+    """End a worker's script because of its mistake."""
+    if (here := site.current()) is not None:
+        here.fail(error)
+    print(f"error: {error}", file=sys.stderr, flush=True)
+    raise StopScript(2)

@@ -1,0 +1,169 @@
+"""The setup of a worker whose learner is a script: degan has neither its data nor an evaluator."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol, cast
+
+import torch
+
+import degan.settings
+from degan import user_code
+from degan.data.dataset_summary import UNLABELLED, Found
+from degan.data.shard import Shard
+from degan.errors import UsageError
+from degan.metrics.metric import Metric
+from degan.runtime.mode import Arrays
+from degan.settings import Experiment
+from degan.storage.artifacts.checkpoints import FROZEN, Checkpoint
+from degan.storage.artifacts.learner_state import below
+from degan.training.kept_state import Kept
+from degan.training.script_learner import ScriptLearner
+from degan.worker.console import Console
+from degan.worker.process.signals import Signals, ThreadSignals
+from degan.worker.setup import Setup
+
+KEPT, EXACT, MODE = "keep.", "exact.", "mode."
+# The script may read anything, so no digest can vouch for its data.
+DATA_DIGEST = "script"
+
+
+class RunningScript(Protocol):
+    """What the setup needs of `degan.worker.script.site.Site`.
+
+    Attributes:
+        kept: the state of each rank after the newest pass.
+        is_restored: whether that is of a checkpoint, and the script has yet to load it.
+        passes: how many the script has taken, those before a resume included.
+        next_step: the step that the worker has begun.
+    """
+
+    kept: list[Kept]
+    is_restored: bool
+    passes: int
+    next_step: int
+
+    def await_exit(self, step: int | None) -> None: ...
+
+
+class Samples(Shard):
+    """The samples of a script, of which only the number is known."""
+
+    wait_s = 0.0
+
+    def __init__(self, count: int, script: RunningScript):
+        self._count, self._script = count, script
+
+    def close(self) -> None:
+        pass
+
+    def __len__(self) -> int:
+        return self._count
+
+    @property
+    def drawn(self) -> int:
+        return self._count * self._script.passes
+
+
+class ScriptData(Found, frozen=True):
+    """The record of a script's data."""
+
+    def summary(self) -> str:
+        return f"{sum(self.train):,} training samples, which the script reads{f' in {self.root}' if self.root else ''}"
+
+    def lines(self) -> list[str]:
+        return [f"data: {self.summary()}"]
+
+
+@dataclass(kw_only=True)
+class ScriptSetup(Setup):
+    """See `Setup`.
+
+    Attributes:
+        record: writes metrics of a step; set by the loop.
+    """
+
+    learner: ScriptLearner
+    script: RunningScript
+    record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
+
+    @classmethod
+    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: RunningScript) -> ScriptSetup:
+        samples, root = learner.samples, settings.data.folder or ""
+        found = ScriptData(
+            data=settings.data.name, root=root, classes=(UNLABELLED,), train=(samples,), test=(0,), digest=DATA_DIGEST
+        )
+        return cls(
+            settings=settings,
+            worker=worker,
+            shard=Samples(samples, script),
+            learner=learner,
+            evaluator=cast(Any, None),
+            classes=found.classes,
+            counts=[[samples] if number == worker else [] for number in range(settings.workers)],
+            facts=user_code.facts(),
+            found=found,
+            sample_reals=None,
+            script=script,
+        )
+
+    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
+        learner, (arrays, mode_values) = self.learner, mode_state
+        # An algorithm computes with all digits of the vectors, also where the model has fewer.
+        exact = learner.state()[0] if learner.is_rounded else {}
+        optimiser = {
+            f"{prefix}{name}": torch.from_numpy(array)
+            for prefix, group in ((MODE, arrays), (EXACT, exact))
+            for name, array in group.items()
+        }
+        for rank, kept in enumerate(self.script.kept):
+            for place, tensors in enumerate(kept):
+                optimiser |= {f"{KEPT}{rank}.{place}.{name}": one for name, one in tensors.items()}
+
+        more = {
+            "passes": self.script.passes,
+            "kept": [len(self.script.kept), len(self.script.kept[0])],
+            "data_digest": DATA_DIGEST,
+            "mode": mode_values,
+            "sample_shape": [],
+            "classes": 1,
+            FROZEN: learner.layout.frozen,
+            **values,
+        }
+        tensors = learner.tensors.now()
+        frozen = {name: tensors[name].detach() for name in learner.tensors.frozen}
+        return Checkpoint(step, learner.model_tensors(), optimiser, more, degan.settings.agreed(self.settings), frozen)
+
+    def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
+        learner, values = self.learner, checkpoint.values
+        try:
+            if values[FROZEN] != learner.layout.frozen:
+                raise UsageError("it was trained on other frozen parameters; load and freeze the same layers as then")
+            learner.load_tensors(checkpoint.model)
+        except UsageError as error:
+            raise UsageError(f"the checkpoint of step {checkpoint.step} does not fit: {error}") from None
+        learner.load({name: one.numpy() for name, one in below(EXACT, checkpoint.optimiser).items()}, {})
+
+        parts: dict[tuple[int, int], dict[str, torch.Tensor]] = defaultdict(dict)
+        for key, tensor in below(KEPT, checkpoint.optimiser).items():
+            rank, place, name = key.split(".")
+            parts[int(rank), int(place)][name] = tensor
+        ranks, places = values["kept"]
+        self.script.kept = [[parts[rank, place] for place in range(places)] for rank in range(ranks)]
+        self.script.is_restored, self.script.passes = True, values["passes"]
+        return {name: one.numpy() for name, one in below(MODE, checkpoint.optimiser).items()}, values["mode"]
+
+    def begin_step(self, step: int) -> None:
+        self.script.next_step = step
+
+    def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
+        self.record = record
+
+    def finish(self, step: int | None) -> None:
+        self.script.await_exit(step)
+
+    def conclude(self, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+        """After the script has ended with the final model: compute the verdict."""

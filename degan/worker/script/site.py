@@ -1,0 +1,179 @@
+"""A worker as its script sees it. The script has the main thread, and the worker gets one when the loop begins.
+
+    script   ... degan.rounds | pass 1 |          | pass 2 |      | code after the loop |
+    worker                    meet     exchange, save      ... end                      report, verdict
+
+The threads of the lease and of the wire run all the time, so a pass may take hours.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import threading
+from collections.abc import Sequence
+from typing import NoReturn
+
+from degan import user_code
+from degan.errors import UsageError
+from degan.metrics.metric import Metric
+from degan.settings.script import with_steps
+from degan.training.kept_state import Kept
+from degan.training.protocol import LeftError
+from degan.training.script_learner import ScriptLearner
+from degan.training.script_tensors import ScriptTensors
+from degan.worker.incarnation import Incarnation
+from degan.worker.script.setup import ScriptSetup
+from degan.worker.script.turns import Ended, Exited, Finished, Left, Stopped, ToScript, ToWorker, Train, Trained, Turns
+
+
+class StopScript(SystemExit):
+    """Ends a script whose model is not the final one, so that the code after its loop does not run."""
+
+
+class Site:
+    """The worker of a running script.
+
+    Args:
+        first: the worker's first incarnation.
+        command: the script with its arguments; also an attribute.
+        is_dry: whether the worker only checks the script's networks.
+
+    Attributes:
+        settings, worker, console: of the worker.
+        home: its folder.
+        step: of the open pass, or of the final model.
+        learner: there after `start`.
+        failure: the script's mistake that has ended its loop.
+        kept, is_restored, passes, next_step: as of `degan.worker.script.setup.RunningScript`.
+    """
+
+    learner: ScriptLearner
+
+    def __init__(self, first: Incarnation, command: Sequence[str], is_dry: bool = False):
+        self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
+        self.command = list(command)
+        self.step = self.next_step = self.passes = 0
+        self.kept: list[Kept] = []
+        self.is_restored = False
+        self.failure: UsageError | None = None
+        self._first, self._is_dry = first, is_dry
+        self._turns = Turns()
+        self._setup: ScriptSetup | None = None
+        # The worker's newest message, which it waits to have answered; None before `start`.
+        self._newest: ToScript | None = None
+
+    # --- from the script's thread -------------------------------------------------------------
+
+    def agree_on_steps(self, rounds: int | None) -> int:
+        """The number of passes: `run.steps`, else the script's own. Raises UsageError: there is neither."""
+        if not self.settings.script.sets_steps:
+            if rounds is not None and rounds != self.settings.run.steps:
+                self.console.warn(
+                    f"the script has rounds={rounds}, but run.steps decides: {self.settings.run.steps} passes; a "
+                    "schedule of the script should have that length"
+                )
+        elif not rounds:
+            raise UsageError("the number of passes is missing; add rounds=N, or --set run.steps=N")
+        else:
+            self.settings = with_steps(self.settings, rounds)
+        return self.settings.run.steps
+
+    def prepare(self, tensors: ScriptTensors, samples: int) -> None:
+        """Make the learner. Raises UsageError: the tensors cannot be shared."""
+        self.learner = ScriptLearner(tensors, samples, self._take_pass, is_alone=self.settings.workers == 1)
+        user_code.give_classes(vars(sys.modules["__main__"]))
+        if self.settings.workers > 1 and any(one.dtype in ("float64", "complex128") for one in tensors.layout.trained):
+            self.console.log("the weights are float64 and travel as float32, so each round rounds them to that")
+
+    @property
+    def has_started(self) -> bool:
+        return self._newest is not None
+
+    def start(self) -> ToScript:
+        """Start the worker; returns its first message."""
+        threading.Thread(target=self._work, name="degan-worker", daemon=True).start()
+        return self.answer(None)
+
+    def answer(self, message: ToWorker | None) -> ToScript:
+        """Give the worker its turn, unless it has ended; returns its next message."""
+        if not isinstance(self._newest, Ended):
+            try:
+                self._newest = self._turns.to_worker(message)
+            except KeyboardInterrupt as error:
+                # Before the first step a signal ends any wait, and nothing is there to save.
+                self._newest = Ended(error)
+        if isinstance(self._newest, Train | Finished):
+            self.step = self._newest.step
+        return self._newest
+
+    def leave(self) -> None:
+        """Leave the peers now, where the worker waits for a pass."""
+        while isinstance(self._newest, Train):
+            self.answer(Left())
+
+    def fail(self, error: UsageError) -> NoReturn:
+        """Leave the peers because of a mistake of the script, and end the script."""
+        self.failure = self.failure or error
+        self.leave()
+        raise StopScript(2)
+
+    def record(self, metrics: Sequence[Metric]) -> None:
+        """Write metrics of the present step."""
+        if self._setup is not None and not isinstance(self._newest, Ended):
+            self._setup.record(self.step, list(metrics))
+
+    def exit(self, error: BaseException | None) -> int:
+        """After the script: let the worker end; returns its exit code, or raises its error, or the script's."""
+        self.leave()
+        while self._newest is not None and not isinstance(self._newest, Ended):
+            self.answer(Exited(error))
+        result = self._newest.result if self._newest is not None else 0
+        if isinstance(result, BaseException):
+            raise result
+        if error is not None:
+            raise error
+        return result
+
+    # --- from the worker's thread -------------------------------------------------------------
+
+    def _work(self) -> None:
+        incarnation = dataclasses.replace(self._first, settings=self.settings, build=self._build)
+        try:
+            if self._is_dry:
+                incarnation.dry_run()
+            self._turns.end(0 if self._is_dry else incarnation.run())
+        except BaseException as error:
+            self._turns.end(error)
+
+    def _build(self) -> ScriptSetup:
+        self._setup = ScriptSetup.of(self.settings, self.worker, self.learner, self)
+        return self._setup
+
+    def _take_pass(self) -> dict[str, float]:
+        answer = self._turns.to_script(Train(self.next_step))
+        if not isinstance(answer, Trained):
+            raise LeftError("the script has left its loop")
+        self.passes += 1
+        return answer.figures
+
+    def await_exit(self, step: int | None) -> None:
+        """Let the script run to its end, with the final model of this step or none. Raises the script's error."""
+        answer = self._turns.to_script(Stopped() if step is None else Finished(step))
+        if isinstance(answer, Exited) and answer.error is not None:
+            raise answer.error
+
+
+class _Process:
+    """Holds the site of this process."""
+
+    site: Site | None = None
+
+
+def current() -> Site | None:
+    """The site of this process; None unless `degan.worker` runs the script here."""
+    return _Process.site
+
+
+def install(site: Site | None) -> None:
+    _Process.site = site

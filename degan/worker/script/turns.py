@@ -1,0 +1,78 @@
+"""The script's thread and the worker's thread take turns, so that only one of them touches the model at a time."""
+
+from __future__ import annotations
+
+import queue
+from typing import NamedTuple
+
+# A signal's handler runs only between two waits, if another thread has received the signal.
+WAKE_S = 0.2
+
+
+class Train(NamedTuple):
+    """To the script: take the pass of this step."""
+
+    step: int
+
+
+class Finished(NamedTuple):
+    """To the script: the learner has the final model, which is that of this step."""
+
+    step: int
+
+
+class Stopped(NamedTuple):
+    """To the script: the worker has left the run before its end."""
+
+
+class Ended(NamedTuple):
+    """To the script: the worker's thread is over, with an exit code or an error."""
+
+    result: int | BaseException
+
+
+class Trained(NamedTuple):
+    """To the worker: the learner has the result of the pass."""
+
+    figures: dict[str, float]
+
+
+class Left(NamedTuple):
+    """To the worker: the script has left its loop."""
+
+
+class Exited(NamedTuple):
+    """To the worker: the script is over, with this error or none."""
+
+    error: BaseException | None
+
+
+ToScript = Train | Finished | Stopped | Ended
+ToWorker = Trained | Left | Exited
+
+
+class Turns:
+    """Each side calls its own method, which returns when its turn comes again."""
+
+    def __init__(self) -> None:
+        self._to_script: queue.Queue[ToScript] = queue.Queue()
+        self._to_worker: queue.Queue[ToWorker] = queue.Queue()
+
+    def to_worker(self, message: ToWorker | None) -> ToScript:
+        """From the script; None only waits."""
+        if message is not None:
+            self._to_worker.put(message)
+        while True:
+            try:
+                return self._to_script.get(timeout=WAKE_S)
+            except queue.Empty:
+                continue
+
+    def to_script(self, message: ToScript) -> ToWorker:
+        """From the worker."""
+        self._to_script.put(message)
+        return self._to_worker.get()
+
+    def end(self, result: int | BaseException) -> None:
+        """From the worker, as its last act."""
+        self._to_script.put(Ended(result))
