@@ -503,6 +503,9 @@ EXPLANATIONS: dict[str, str] = {
     "security.folder": (
         "Folder with this worker's certificates, password and run key. `{worker}` in it stands for its number."
     ),
+    "script.arguments": "The script's arguments, the same at all sites. The words after `--` set them.",
+    "script.ranks": "Processes of the script at this site, started as `torchrun` would; together they are one worker.",
+    "script.sets_steps": "Whether the script's `rounds=` replaces `run.steps`. It is on unless you set `run.steps`.",
     # the run
     "run.steps": "Steps of the run. In the modes with a leader a step is a round, and in cellular a generation.",
     "run.record": (

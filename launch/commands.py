@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from degan.errors import NEEDS_POSIX, UsageError, without_passwords
+from degan.settings import code_option, script
 from degan.settings.peers_wording import in_degans_words
 from degan.utils import console
 from degan.utils.command_names import as_called
@@ -149,11 +150,18 @@ def _run(name: str, words: Sequence[str]) -> int:
         return function_of(name)(list(words))
 
     _, by_name = parsers()
-    arguments = vars(by_name[name].parse_args(_joined(words)))
+    own_words, script_words = code_option.split_words(words)
+    arguments = vars(by_name[name].parse_args(_joined(own_words)))
     log = Output(is_quiet=arguments.pop("quiet", False), is_json=arguments.pop("log_json", False))
     command_line = [*as_called("python -m launch").split(), name, *map(without_passwords, words)]
     try:
         function = function_of(name)
+        if "script_words" in inspect.signature(function).parameters:
+            arguments["script_words"] = script_words
+        elif script_words and "overrides" in arguments:
+            arguments["overrides"] = [*arguments["overrides"], script.arguments_override(script_words)]
+        elif script_words:
+            raise UsageError(f"{name} takes no words after --; write them into the experiment as script.arguments")
         for parameter, value in (("log", log), ("command_line", command_line)):
             if parameter in inspect.signature(function).parameters:
                 arguments[parameter] = value

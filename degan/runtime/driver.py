@@ -285,13 +285,13 @@ class Place(NamedTuple):
 
 def place_of(frames: traceback.StackSummary) -> Place | None:
     """The innermost line of the author; None where there is none."""
-    own_frames = [frame for frame in frames if _is_authors(frame.filename)]
+    own_frames = [frame for frame in frames if is_authors(frame.filename)]
     if not own_frames:
         return None
     return Place(Path(own_frames[-1].filename).name, own_frames[-1].lineno, own_frames[-1].line)
 
 
-def _is_authors(file: str) -> bool:
+def is_authors(file: str) -> bool:
     """Whether a file is a person's own, and neither degan's nor a library's."""
     if file.startswith("<frozen"):
         return False

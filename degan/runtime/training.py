@@ -177,6 +177,7 @@ class Training:
     @property
     def lr(self) -> float:
         """As `Algorithm.lr`."""
+        self._check_steps()
         return self.learner.rate
 
     def network(self, name: str, reader: FrameType | None = None) -> np.ndarray:
@@ -207,8 +208,16 @@ class Training:
 
     # --- local steps --------------------------------------------------------------------------
 
+    def _check_steps(self) -> None:
+        """Refuse to look into a pass that the learner takes as a whole. Raises ValueError."""
+        if self.learner.own_pass is not None:
+            raise ValueError(
+                "a script gives its weights after each train(), and no gradients, batches or learning rate"
+            )
+
     def data(self, batches: int) -> Iterator[Batch]:
         """As `Algorithm.data`."""
+        self._check_steps()
         if self._next_batch is not None:
             for _ in range(batches):
                 self._batch = self._next_batch()
@@ -226,6 +235,9 @@ class Training:
         if self._next_batch is None:
             return 0
         self.writes.before_change()
+        if self.learner.own_pass is not None and correct is None:
+            self.losses.update(self.learner.own_pass() | self._notes)
+            return 1
         sums: dict[str, float] = {}
         steps = skipped = 0
         for batch in self.data(self.steps) if self.time_s is None else self._data_for(self.time_s):
@@ -252,6 +264,7 @@ class Training:
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
         """As `Algorithm.gradient`; zeros without data, and where the gradient cannot be used."""
+        self._check_steps()
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
         self.writes.before_change()
@@ -272,6 +285,7 @@ class Training:
 
     def apply(self, gradient: np.ndarray) -> None:
         """As `Algorithm.apply`. Zeros are no step, unless they are of this worker's own gradient."""
+        self._check_steps()
         check_vector(gradient)
         self.writes.before_change(gradient)
         if self.guard.allows_together(gradient) and (self.is_fresh or _has_any(gradient)):

@@ -187,6 +187,12 @@ def experiment(name: Any, own: Own) -> type[Experiment]:
     return msgspec.defstruct("Experiment", [("mode", kind, PartialExchange())], **options)  # type: ignore[return-value]
 
 
+def settings_of(name: Any, own: Own) -> type[ModeSettings] | None:
+    """The settings of the mode or the algorithm of this name; None where there is none."""
+    name = str(name)
+    return BY_TAG.get(name) or own.get(name) or (of_library(name) if name in in_library() else None)
+
+
 def own_defaults(struct: type) -> set[str]:
     """The settings for which an algorithm, or one that it derives from, has another default than its base."""
     found: set[str] = set()

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from degan.errors import UsageError
+from degan.settings import code_option
 from degan.settings.loading import FILE, find_experiment
 
 VARIABLE = "DEGAN_CONFIG"
@@ -38,3 +39,9 @@ def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
         f"no experiment given, and there is no {FILE} in this folder; name a file, set {VARIABLE} to one, or "
         "write one with: degan new"
     )
+
+
+def file_for(given: str | None, environment: Mapping[str, str], code: str | None) -> str | None:
+    """As `chosen_file`; None for a script, which needs no file, unless one is named."""
+    is_named = given is not None or VARIABLE in environment
+    return chosen_file(given, environment) if is_named or not code_option.is_script(code) else None

@@ -10,10 +10,11 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
-from degan.settings import algorithms, code_option, pretrained_defaults, redis_urls, seats, yaml_text
+from degan.settings import algorithms, code_option, pretrained_defaults, redis_urls, script, seats, yaml_text
 from degan.settings.renamed import renamed_blocks, renamed_override
 from degan.settings.schema.data import OF_FILES, OF_SITES, Data, Own
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.script import Script
 from degan.settings.validation import converted, field_types, shown, tagged
 from degan.settings.yaml_text import parse
 from degan.utils import text_files
@@ -32,6 +33,7 @@ PRIVATE = (
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
     *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images")),
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder", "security.inputs"),
+    *("script.ranks", "script.sets_steps"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
     "run.personal",
 )
@@ -55,6 +57,7 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "regularisation.reconstruction": 0.0,
     "regularisation.warm_start": 0,
     "mode.own_classes": False,
+    "script.arguments": [],
 }
 
 # Settings that one kind of learner does not read. Its workers need not agree on these.
@@ -92,7 +95,7 @@ def find_experiment(name: str | Path) -> Path:
 
 
 def load(
-    path: str | Path,
+    path: str | Path | None,
     overrides: Sequence[str] = (),
     is_start: bool = True,
     code: str | None = None,
@@ -100,7 +103,8 @@ def load(
     """Read an experiment file, apply `a.b=c` overrides and check everything.
 
     Args:
-        path: a file, a run folder, or the name of an experiment that comes with degan.
+        path: a file, a run folder, or the name of an experiment that comes with degan; None for a script
+            without a file.
         overrides: as given to `--set`; values are YAML. A new `name` (or `kind`) drops the keys of its
             block that the new kind does not have, so `mode.name=local` works on any experiment. The name of an
             algorithm also drops those for which it has defaults of its own.
@@ -112,12 +116,14 @@ def load(
         SettingsError: an unknown key, a wrong type or range; the message names the path of the key.
         UsageError: the file is missing or cannot be read.
     """
-    file = find_experiment(path)
-    data = parse(text_files.read(file, str(file), MOST_BYTES), str(file))
+    file = Path() if path is None else find_experiment(path)
+    data = {} if path is None else parse(text_files.read(file, str(file), MOST_BYTES), str(file))
     if not isinstance(data, dict):
         found = "nothing" if data is None else shown(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
     data = renamed_blocks(data, is_start)
+    if code and code_option.is_script(code):
+        data = script.begun(data, code_option.parted(code)[0])
     own = code_option.algorithms_in(code) if code else algorithms.stored(data.get("mode"))
     data = _spelled(data, own)
     if code and is_start and not any(item.partition("=")[0].strip() in ("mode", "mode.name") for item in overrides):
@@ -130,7 +136,15 @@ def load(
     given = [setting for item in [*code_option.overrides(code), *overrides] for setting in _given(item)]
     for keys, value in sorted(given, key=_rank):
         _override(data, keys, value, own)
+    if code_option.is_script(code):
+        sets_steps = any(
+            keys == ["run", "steps"] or keys == ["run"] and isinstance(one, dict) and "steps" in one
+            for keys, one in given
+        )
+        script.complete(data, algorithms.settings_of(_mode_of(data), own), sets_steps)
     experiment = build(data, is_start, own)
+    if is_start:
+        script.check(experiment)
     is_stored = not is_start and file.name == FILE and any(file.parent.glob("w[0-9]*"))
     return experiment.of_run(file.parent) if is_stored else experiment
 
@@ -172,6 +186,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
         peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
     if is_start:
+        script.check_algorithm(experiment)
         experiment.check()
     else:
         experiment.check_networks()
@@ -182,6 +197,8 @@ def dump(experiment: Experiment) -> str:
     """The resolved settings as YAML; `load` of that file gives the same `Experiment`."""
     absent = "model" if experiment.model is None else "classifier"
     data = {key: value for key, value in _plain(experiment).items() if key != absent}
+    if experiment.script == Script():
+        del data["script"]
     return yaml_text.dump(data)
 
 

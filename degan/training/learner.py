@@ -99,6 +99,8 @@ class Learner:
     classes: int
     samples = 1
     has_skipped = False
+    starts_alike = True
+    own_pass: Callable[[], dict[str, float]] | None = None
 
     def __init__(
         self,

@@ -76,6 +76,7 @@ class Monitor:
         self._best = best
         self._journal = Journal(run, setup.worker, log)
         self._trackers: Trackers
+        self._is_tracking = False
         self._next_picture_s = FIRST_PICTURE_S
         # Of the newest evaluation that has one, by its step; the lowest score is the best.
         self._score: dict[int, float] = {}
@@ -95,8 +96,12 @@ class Monitor:
     def tracking(self, step: int) -> Iterator[None]:
         """The context of all methods below: the trackers are open, and go on after `step`."""
         self._trackers = Trackers(self._settings, self._setup.worker, self._run_folder, step, self._log)
-        with contextlib.closing(self._trackers):
+        self._is_tracking = True
+        try:
             yield
+        finally:
+            self._is_tracking = False
+            self._trackers.close()
 
     # --- statistics ---------------------------------------------------------------------------
 
@@ -195,19 +200,12 @@ class Monitor:
         Args:
             is_candidate: whether this step may become the best round.
         """
-        evaluator, shard = self._setup.evaluator, self._setup.shard
+        evaluator = self._setup.evaluator
         with self._evaluating():
             metrics, valid = self._measure(is_candidate)
         if is_candidate:
             self._best.judge(step, valid)
-        chosen = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
-        for metric in metrics:
-            name, seconds = plain(metric.name), round(metric.seconds, 3)
-            self._journal.metric(
-                step, shard.drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
-            )
-        self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
-        self._tell_node()
+        self._write_metrics(step, metrics)
         figures = [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]
         if valid is not None and is_candidate:
             self._trackers.figures(step, {f"validation/{plain(valid.name)}": valid.value})
@@ -215,14 +213,29 @@ class Monitor:
         if figures:
             self._log(f"step {step:,}: {', '.join(figures)}")
 
-        # A new map, because another thread reads the old one.
-        self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
         if isinstance(evaluator, Evaluator) and (pairs := evaluator.nearest) is not None:
             self._save_picture(self._journal.folder / NEAREST, grid(pairs, len(pairs) // 2))
         if isinstance(evaluator, TaskEvaluator) and evaluator.newest_confusion is not None:
             self._save_confusion(step, evaluator.newest_confusion)
+
+    def record(self, step: int, metrics: list[Metric]) -> None:
+        """Write metrics that a script has measured, also after `tracking`. They choose no checkpoint."""
+        with contextlib.nullcontext() if self._is_tracking else self.tracking(step):
+            self._write_metrics(step, metrics)
+
+    def _write_metrics(self, step: int, metrics: list[Metric]) -> None:
+        chosen = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
+        for metric in metrics:
+            name, seconds, drawn = plain(metric.name), round(metric.seconds, 3), self._setup.shard.drawn
+            self._journal.metric(
+                step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
+            )
+        self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
+        self._tell_node()
+        # A new map, because another thread reads the old one.
+        self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}
 
     def _save_confusion(self, step: int, counts: list[list[int]]) -> None:
         path = self._journal.folder / CONFUSION

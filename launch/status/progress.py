@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+import degan.settings
+from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.storage.runs import choice
 from degan.storage.runs.events import Activities
@@ -87,12 +90,16 @@ class Board:
         self.rows = [
             Row(self.records.workers[worker.number], total, self.records, settings=settings) for worker in workers
         ]
-        self._workers = workers
+        self._workers, self._folder = workers, folder
+        # Whether only a worker knows the number of steps, and writes it into the run's settings when it begins.
+        self._awaits_total = settings is not None and settings.script.sets_steps
         self._activities = [Activities(worker.stats.path.parent) for worker in workers]
 
     def update(self) -> None:
         """Read the new lines."""
         self._feed.update()
+        if self._awaits_total and any(worker.stats.beginnings for worker in self._workers):
+            self._read_total()
         for worker, row, activity in zip(self._workers, self.rows, self._activities, strict=True):
             row.record = self.records.workers[worker.number]
             row.state = worker.state(seen=worker.stats.beginnings > 0)
@@ -101,6 +108,13 @@ class Board:
                 row.ended = record.choice.ended if record else None
             activity.update()
             row.stage = worker.stage() if row.state == "starting" else _stage_of(row, activity)
+
+    def _read_total(self) -> None:
+        with contextlib.suppress(UsageError):
+            total = degan.settings.load(self._folder.settings, is_start=False).run.steps
+            for row in self.rows:
+                row.total = total
+            self._awaits_total = not any(row.record.step and row.state != "starting" for row in self.rows)
 
     def progress(self) -> Progress:
         """The progress of the slowest worker that has not died."""

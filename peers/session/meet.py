@@ -143,6 +143,11 @@ class Rendezvous:
         # The workers that are here, as far as we have heard.
         self._heard: frozenset[int] = frozenset()
 
+    @property
+    def heard(self) -> frozenset[int]:
+        """The workers that are here, those beyond our peers included."""
+        return self._heard
+
     def claim(self, checkpoints: list[int]) -> None:
         """Take our number, and publish what we train and which checkpoints we have.
 

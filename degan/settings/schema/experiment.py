@@ -26,6 +26,7 @@ from degan.settings.schema.models import (
     Mlp,
     MlpClassifier,
     Optimiser,
+    OwnScript,
     Pretrained,
     Projected,
     Regularisation,
@@ -40,6 +41,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.run import Run
+from degan.settings.schema.script import Script
 
 OfMode = TypeVar("OfMode", bound=ModeSettings)
 
@@ -66,6 +68,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     bus: Bus = Bus()
     security: Security = Security()
     run: Run = Run()
+    script: Script = Script()
 
     def __post_init__(self) -> None:
         if not self.keep_local and self.mode.keep_local:
@@ -77,6 +80,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
         urls = self.peers if isinstance(self.peers, list) else []
         found = [parse(url, "peers").seat for url in urls]
         return found if all(found) else []
+
+    @property
+    def is_script(self) -> bool:
+        """Whether the user's own script trains, so that degan has neither the networks nor the data."""
+        return isinstance(self.classifier, OwnScript)
 
     @property
     def deals_samples(self) -> bool:

@@ -138,9 +138,27 @@ class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     image_size: Annotated[int, msgspec.Meta(ge=4, le=1024)] = 32
 
 
+class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
+    """The networks of your own training script; `--script` sets it."""
+
+    @property
+    def image_size(self) -> int:
+        """The script reads its data itself."""
+        return 0
+
+
 AnyModel = Lsgan | Dcgan | Mlp | Degan | ResnetGan | Projected | OwnModel
 AnyClassifier = (
-    GnLenet | Cnn | Resnet | Pretrained | Logistic | MlpClassifier | MatrixFactorisation | OwnClassifier | OwnTask
+    GnLenet
+    | Cnn
+    | Resnet
+    | Pretrained
+    | Logistic
+    | MlpClassifier
+    | MatrixFactorisation
+    | OwnClassifier
+    | OwnTask
+    | OwnScript
 )
 AnyOwn = OwnModel | OwnClassifier | OwnTask
 

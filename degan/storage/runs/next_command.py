@@ -26,7 +26,7 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
         file = "samples.npz" if settings.data.name == "own" else "samples.png"
 
     words = ["python", "-m", "launch", command, _argument(folder), "--out", _argument(folder / file)]
-    return f"to {purpose}: {shlex.join([*words, *(['--code', code] if code else [])])}"
+    return f"to {purpose}: {shlex.join([*words, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
 def after_stop(command_line: Sequence[str]) -> str:

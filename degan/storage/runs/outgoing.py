@@ -30,6 +30,7 @@ from degan.settings.schema.models import (
     Degan,
     Lsgan,
     OwnClassifier,
+    OwnScript,
     OwnTask,
     Pretrained,
     Projected,
@@ -175,6 +176,8 @@ def _is_local(settings: Experiment, network: str) -> bool:
 def _networks(settings: Experiment) -> str:
     """The networks whose values leave, and what stays of them."""
     networks = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
+    if settings.is_script:
+        networks = ("the script's networks, without their frozen parameters",)
     shared = ", ".join(network for network in networks if not _is_local(settings, network)) or "none"
     if isinstance(settings.classifier, OwnTask):
         shared = shared.replace("classifier", "model, without its frozen parameters")
@@ -196,7 +199,7 @@ def _buffers(settings: Experiment) -> list[str]:
             settings.tracks_means
         ),
         "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
-        "all buffers (own networks may have BatchNorm layers)": isinstance(network, AnyOwn),
+        "all buffers (own networks may have BatchNorm layers)": isinstance(network, AnyOwn | OwnScript),
     }
     but = " outside of keep_local" if settings.keep_local else ""
     return [phrase + but for phrase, is_so in found.items() if is_so]
@@ -382,6 +385,12 @@ KINDS = (
         _in(PartialExchange, Gossip, Cellular),
         WithNoise.DERIVED,
         details=_for_joiner,
+    ),
+    Kind(
+        ("initial",),
+        "the weights with which its script begins, or those that it has got in their place, for the other workers",
+        "a script",
+        lambda settings: _has_peers(settings) and settings.is_script,
     ),
     Kind(
         ("final",),

@@ -143,7 +143,7 @@ FACTS = {
     r"code \(sha256\)": "hello",
     r"mode \(vectors\)|mode\.\w+ \(edges\)": "hello",
     r"model \((number of values|sample shape|init_from|sum of the first weights|values of .+)\)": "hello",
-    r"model \((sha256 of the features|digest of the frozen parameters)\)": "hello",
+    r"model \((sha256 of the features|digest of the (frozen parameters|layers))\)": "hello",
     r"data \((classes|channels)\)": "hello",
     r"data \((samples|digest)\)": "digest",
 }

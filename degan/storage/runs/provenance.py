@@ -31,6 +31,8 @@ from degan.storage.runs.verdict import Count
 RESULT = "result"
 # The boards of the best round's model, and of the figures by which it is chosen.
 BEST, VALIDATION = "best", "validation"
+# The board of the common initial weights of a script.
+INITIAL = "initial"
 # These may change without making an earlier result that of another experiment.
 FREE = (
     *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),

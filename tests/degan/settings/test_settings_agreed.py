@@ -39,6 +39,8 @@ PRIVATE = {
     "bus.threads",
     "security.folder",
     "security.inputs",
+    "script.ranks",
+    "script.sets_steps",
 }
 # The settings that a resumed run may change: its length, its periods, and its patience.
 MAY_CHANGE = ("run.", "bus.", "mode.standby")
