@@ -2,7 +2,7 @@
 
     rounds.session.publish("round_start", t, {...})     one XADD, every worker reads it
     rounds.session.send(leader, "result", t, vector)    my stream for one peer
-    rounds.gather("result", t, cohort, quorum)          until all live ones have answered, or the deadline
+    rounds.gather(Awaited("result", t, cohort, 9), add) until all live ones have answered, or the deadline
     rounds.post("model", t, {...})                      a state on my board; the newest ones stay there
     rounds.look_up(announcement, "model", t, ...)       read by those alone who need it
 
@@ -17,12 +17,10 @@ is counted as late; a peer that is gone holds nobody up.
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -37,9 +35,8 @@ from peers.session.meet import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
 from peers.session.states import Vectors, read_state
-from peers.types import Received, Slice, Sought
+from peers.types import Received, Sought
 from peers.vectors.buffers import BufferPool
-from peers.vectors.reduce import norm
 from peers.vectors.screen import Screen
 from peers.wire.encode import encode_state
 
@@ -50,21 +47,28 @@ KEPT_FIELDS = 64
 LOOK_S = 0.2
 
 
-@dataclass(frozen=True)
-class Gathered:
-    """The answers of a round.
+class Awaited(NamedTuple):
+    """The answers for which a leader waits.
 
     Attributes:
-        answers: the vectors that may be used, our own included, in worker order.
-        messages: all received answers, by sender, in worker order.
-        missing: the senders that had not answered by the end.
-        is_void: whether fewer answers than the quorum can be used.
+        senders: the workers that were asked, besides ourselves.
+        timeout_s: from now.
+        incarnations: the incarnation in which each sender was asked, where it is known; a worker that has begun
+            another since will not answer.
+        least, grace_s: so many answers are awaited for so much longer; the wait ends when they cannot come any more.
+        tag: extras or fields that an answer must have.
+        refusal: the kind of the message, with the same tag, by which a sender says that it will not answer.
     """
 
-    answers: dict[int, np.ndarray]
-    messages: dict[int, Received]
-    missing: tuple[int, ...]
-    is_void: bool
+    kind: str
+    round: int
+    senders: Collection[int]
+    timeout_s: float
+    incarnations: Mapping[int, str] = MappingProxyType({})
+    least: int = 1
+    grace_s: float = 0.0
+    tag: Mapping[str, float] = MappingProxyType({})
+    refusal: str = ""
 
 
 class Rounds:
@@ -83,6 +87,7 @@ class Rounds:
         roster: the peers, and the place where the main thread waits.
         messages: those of the peers.
         session: publishes and sends.
+        screen: the update filter, for the answers; it knows of the messages that did not fit.
         buffers: has the memory of vectors that nobody uses any more.
     """
 
@@ -97,12 +102,12 @@ class Rounds:
     ):
         self._bus, self._layout, self._options, self._log = bus, layout, options, log
         # Its memory is this worker's own, and begins anew with another leader. A study has few rounds to learn from.
-        self._screen = Screen(
+        self.screen = Screen(
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
         self.leadership, self.deadline, self.buffers = leadership, deadline, BufferPool()
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
-        self.messages = Messages(self.roster, deadline, self._screen.note_refused)
+        self.messages = Messages(self.roster, deadline, self.screen.note_refused)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
         # The newest announcement in force among the first so many messages, the last of which came at that time.
         self._newest: Received | None = None
@@ -237,89 +242,78 @@ class Rounds:
 
     # --- gathering ----------------------------------------------------------------------------
 
-    def gather(
-        self,
-        kind: str,
-        round: int,
-        senders: Collection[int],
-        quorum: int,
-        timeout_s: float,
-        is_off: Callable[[], bool] = lambda: False,
-        own: np.ndarray | None = None,
-        read: Callable[[Received], np.ndarray] = lambda received: received.values,
-        measure: Callable[[np.ndarray], float] = norm,
-        incarnations: Mapping[int, str] = MappingProxyType({}),
-        grace_s: float = 0.0,
-    ) -> Gathered:
-        """Wait for the answers of a round: until all senders that still live have answered, or the deadline.
+    def gather(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
+        """`collect` the answers of a round, and `close_round`."""
+        answers = self.collect(awaited, add)
+        self.close_round(awaited.kind, awaited.round, answers.values())
+        return answers
 
-        An answer that is not finite, or has a far larger norm than usual, is left out, counted and logged. An answer of
-        another term than ours does not count.
+    def collect(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
+        """Wait until all senders that still live have answered, the deadline has come, or another worker leads.
+
+        The first answer of a sender counts. An answer of another term than ours does not.
 
         Args:
-            senders: the workers that were asked, besides ourselves.
-            quorum: with fewer answers, our own included, the round is void.
-            timeout_s: from now.
-            is_off: ends the wait when it becomes true.
-            own: our own answer, if we have one.
-            read: makes the vector of a message; a ValueError means that the message has none.
-            measure: the norm that the screen compares; not finite for a vector that is not.
-            incarnations: the incarnation in which each sender was asked, where it is known; a worker that has begun
-                another since will not answer.
-            grace_s: the first answer of another worker is awaited for so much longer.
+            add: called with each answer, while the others are still on their way.
+
+        Returns:
+            The answers by sender.
         """
-
-        mine = Received(kind, self._bus.worker, "", round, norm=math.nan if own is None else measure(own))
-        answers, kept = {} if own is None else {self._bus.worker: own}, dict[int, Received]()
-        asked, fresh = sorted(senders), list[Received]()
-        is_over = False
-
-        def missing() -> list[int]:
-            """The senders whose answer may still come."""
-            absent = [sender for sender in asked if sender not in kept]
-            if not absent:
-                return []
-            # A peer that said goodbye after this round has answered, but its answer may still be on another stream.
-            live, now = self.roster.reached(round), self.roster.incarnations()
-            return [x for x in absent if x in live and incarnations.get(x, now.get(x)) == now.get(x)]
-
-        def look() -> bool:
-            """Whether there is an answer that is not kept yet, or nothing more to wait for."""
-            nonlocal is_over
-            # The first answer of a sender counts: one that repeats it would keep this from its end.
-            there = [self.messages.get(kind, sender, round) for sender in asked if sender not in kept]
-            # A leader that was started again finds answers to its former incarnation, perhaps of the same round.
-            term = self.leadership.term
-            fresh[:] = [x for x in there if x and x.extras.get("term", term) == term]
-            is_over = not fresh and (not missing() or is_off())
-            return bool(fresh) or is_over
-
-        until_s = time.monotonic() + timeout_s
+        kept: dict[int, Received] = {}
+        until_s = time.monotonic() + awaited.timeout_s
         try:
-            while not is_over:
-                left_s = until_s + (0.0 if kept else grace_s) - time.monotonic()
-                self.roster.until(look, lambda: f"the {kind} {round} of workers {names(missing())}", left_s)
-                # The new answers are read and measured while the others are still on their way.
+            while True:
+                left_s = until_s + (awaited.grace_s if len(kept) < awaited.least else 0.0) - time.monotonic()
+                self.roster.until(
+                    lambda: self._fresh(awaited, kept) or self._is_over(awaited, kept),
+                    lambda: f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, kept))}",
+                    left_s,
+                )
+                if not (fresh := self._fresh(awaited, kept)):
+                    break
                 for received in fresh:
                     kept[received.sender] = received
-                    with contextlib.suppress(ValueError):
-                        answers[received.sender] = read(received)
-                        received.norm = measure(answers[received.sender])
+                    add(received)
         except StalledError:
-            self._log(f"round {round}: no {kind} from workers {names(missing())} within {timeout_s:.1f} s")
+            who = names(self._missing(awaited, kept))
+            self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
+        return kept
+
+    def close_round(self, kind: str, round: int, answers: Iterable[Received]) -> None:
+        """Further answers are late; the deadline learns how long these have taken."""
         self.messages.close_round(kind, round)
-        for received in kept.values():
+        for received in answers:
             self.messages.note_answer(kind, round, received.at_s)
-        gone = tuple(sender for sender in asked if sender not in kept)
-        answered = sorted(kept if own is None else {*kept, self._bus.worker})
-        terms = [kept.get(worker, mine) for worker in answered]
-        accepted = self._screen.usable(Slice(0, self._layout.kinds[kind][0]), terms)
-        for term in terms:
-            if term.sender not in accepted and not self._screen.is_banned(term.sender):
-                why = "far larger than usual" if math.isfinite(term.norm) else "not finite"
-                self._log(f"round {round}: the {kind} of worker {term.sender} is {why}; left out")
-        answers = {worker: answers[worker] for worker in answered if worker in accepted}
-        return Gathered(answers, kept, gone, len(answers) < quorum)
+
+    def _message(self, awaited: Awaited, kind: str, sender: int) -> Received | None:
+        received, term = self.messages.get(kind, sender, awaited.round), self.leadership.term
+        if received is None:
+            return None
+        said = received.extras | received.fields
+        # A leader that was started again finds answers to its former incarnation, perhaps of the same round.
+        is_ours = said.get("term", term) == term and all(said.get(name) == tag for name, tag in awaited.tag.items())
+        return received if is_ours else None
+
+    def _fresh(self, awaited: Awaited, kept: Collection[int]) -> list[Received]:
+        found = (self._message(awaited, awaited.kind, sender) for sender in awaited.senders if sender not in kept)
+        return [received for received in found if received is not None]
+
+    def _missing(self, awaited: Awaited, kept: Collection[int]) -> list[int]:
+        """The senders whose answer may still come."""
+        # A peer that said goodbye after this round has answered, but its answer may still be on another stream.
+        live, now = self.roster.reached(awaited.round), self.roster.incarnations()
+        return [
+            sender
+            for sender in awaited.senders
+            if sender not in kept
+            and sender in live
+            and awaited.incarnations.get(sender, now.get(sender)) == now.get(sender)
+            and not (awaited.refusal and self._message(awaited, awaited.refusal, sender))
+        ]
+
+    def _is_over(self, awaited: Awaited, kept: Collection[int]) -> bool:
+        missing = self._missing(awaited, kept)
+        return not missing or len(kept) + len(missing) < awaited.least or self.leader() != self._bus.worker
 
     # --- leadership ---------------------------------------------------------------------------
 
@@ -354,7 +348,7 @@ class Rounds:
 
     def stats(self) -> dict[str, Any]:
         """Since the start: bytes, seconds, unused messages; now: the number of live peers."""
-        return self.session.stats(self._screen) | {"staleness_mean": 0.0, "staleness_max": 0}
+        return self.session.stats(self.screen) | {"staleness_mean": 0.0, "staleness_max": 0}
 
 
 def _place(announcement: Received) -> tuple[int, bool]:

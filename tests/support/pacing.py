@@ -39,14 +39,16 @@ def miss_deadline(
     pattern = leader.meeting.pattern
     gather = pattern.gather
 
-    def gather_in_time(kind, round, senders, quorum, timeout_s, *more):
-        if round not in rounds:
-            return gather(kind, round, senders, quorum, HANG_S, *more)
+    def gather_in_time(awaited, add):
+        if awaited.round not in rounds:
+            return gather(awaited._replace(timeout_s=HANG_S), add)
         assert is_held.wait(HANG_S)
-        others = set(senders) - {late}
+        others = set(awaited.senders) - {late}
         pattern.roster.until(
-            lambda: all(pattern.messages.get(kind, one, round) for one in others), lambda: "the others", HANG_S
+            lambda: all(pattern.messages.get(awaited.kind, one, awaited.round) for one in others),
+            lambda: "the others",
+            HANG_S,
         )
-        return gather(kind, round, senders, quorum, timeout_s, *more)
+        return gather(awaited, add)
 
     pattern.gather = gather_in_time

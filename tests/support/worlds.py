@@ -34,6 +34,7 @@ from degan.research.cellular.opponents import Rivals
 from degan.runtime import connect as wire
 from degan.runtime.on_graph.averages import Averages
 from degan.runtime.on_rounds import selection
+from degan.runtime.on_rounds.aggregator import PlainAggregator
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -106,7 +107,7 @@ METHODS_WATCHED = (
         (GanPair, "reset_optimisers"),
         (SplitStep, "make_fakes"),
     ),
-    *((SplitStep, "discriminator_gradient"), (SplitStep, "feedback"), (Rounds, "gather"), (Rounds, "post")),
+    *((SplitStep, "discriminator_gradient"), (SplitStep, "feedback"), (PlainAggregator, "add"), (Rounds, "post")),
     *(
         (Swaps, "begin"),
         (Roster, "until"),
@@ -124,6 +125,7 @@ FUNCTIONS_WATCHED = (
         spawn_seed,
         splits.split,
         robust.build,
+        selection.quorum,
         selection.uniform,
         selection.balanced,
         selection.cohort_size,

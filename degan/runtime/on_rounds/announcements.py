@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
-from degan.runtime.on_rounds.shared import SharedVectors
-from degan.runtime.on_rounds.state import LeaderState
+from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import term_of
 from peers.types import Received

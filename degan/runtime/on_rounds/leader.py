@@ -5,23 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-import numpy as np
-
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.runtime.driver import Driver
-from degan.runtime.on_rounds import selection
+from degan.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.runtime.on_rounds.announcements import Announcements
-from degan.runtime.on_rounds.claims import mean_losses
-from degan.runtime.on_rounds.cohort import Cohort
-from degan.runtime.on_rounds.layout import has_scale
+from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import DesertedError, Link
 from degan.runtime.on_rounds.member import Member
-from degan.runtime.on_rounds.shared import SharedVectors
-from degan.runtime.on_rounds.state import LeaderState
+from degan.runtime.on_rounds.peer_fields import mean_losses
+from degan.runtime.on_rounds.selection import Cohort
+from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
-from degan.training import scaling
-from peers.rounds.rounds import Gathered
+from peers.rounds.rounds import Awaited
 from peers.types import Received
 
 # How many times as long as the leader a member may take to evaluate.
@@ -51,7 +47,8 @@ class Leader:
         self._rounds, self._mode, self._me, self._log = link.rounds, link.mode, link.me, link.log
         self._state = state
         self._needs_a_peer = link.settings.bus.never_alone(link.settings.workers)
-        self._has_scale = has_scale(link.settings, link.rehearsal)
+        rounds = link.rounds
+        self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
         all_have_it = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
         # Whether a successor may lack the newest model, and members of a cohort have it.
         self._may_recall = not (all_have_it or shared.is_apart)
@@ -93,18 +90,16 @@ class Leader:
         own, losses = self._member.answer(asked) if self._me in cohort else (None, {})
         if own is not None and fields.get("is_swap"):
             self._swaps.begin(step, cohort, deadline_s, self._incarnations)
-        gathered = self._gather(
-            step, cohort, own, began + deadline_s + self._allowance_s(step, began), time.monotonic() - began
-        )
-        if gathered is not None:
-            if not gathered.is_void:
-                version = self._state.term, step
-                weights = self._cohort.weights(sorted(gathered.answers))
-                merged = self._shared.merge(self._driver, gathered.answers, weights)
-                self._shared.adopt(merged, version, self._shared.steps + self._mode.local_steps)
-            self._shared.end_round(step)
-            self._rounds.reuse(gathered.answers.values())
-        answered = gathered.messages if gathered else {}
+
+        aggregator = self._aggregation.begin(self._shared.model, len(cohort))
+        self._state.note_asked(cohort)
+        awaited = self._awaited(step, cohort, began, deadline_s)
+        if own is not None:
+            aggregator.add(Received("result", self._me, "", step, values=own))
+        answered = self._rounds.gather(awaited, aggregator.add)
+        self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
+        if not self._conclude(awaited, aggregator, bool(answered)):
+            answered = {}
         self._swaps.wait(step, lambda sender: sender in answered)
         return losses or mean_losses(answered, self._driver.training.learner.losses)
 
@@ -152,57 +147,42 @@ class Leader:
         self._rounds.roster.until(look, lambda: "workers that take part")
         return live
 
-    def _gather(
-        self, step: int, asked: list[int], own: np.ndarray | None, until_s: float, own_s: float = 0.0
-    ) -> Gathered | None:
-        """As the leader: the answers of a round; None if another worker leads by now. Void rounds are counted.
-
-        Args:
-            asked: the workers that take part, this one included.
-            own: this worker's own answer, if it has one.
-            until_s: the time of the deadline (monotonic).
-            own_s: the seconds that this worker's own part has taken.
-        """
-        others = [worker for worker in asked if worker != self._me]
-        self._state.note_asked(asked)
-        quorum = selection.quorum(self._mode.quorum, len(asked))
+    def _awaited(self, step: int, cohort: list[int], began_s: float, deadline_s: float) -> Awaited:
+        """After this worker's own part of a round that began at this time (monotonic): the others' answers."""
+        own_s = time.monotonic() - began_s
         # This worker's own steps may have taken until the deadline; the others still get the shortest wait.
-        left_s = max(self._mode.deadline.floor_s, until_s - time.monotonic())
+        left_s = max(self._mode.deadline.floor_s, deadline_s + self._allowance_s(step, began_s) - own_s)
         if own_s > self._mode.deadline.ceiling_s:
             # A round takes longer than the ceiling, so the others get as long as this worker has needed.
             left_s = max(left_s, own_s)
         # Peers that are all silent may be dead, which only their leases tell.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
-        gathered = self._rounds.gather(
-            "result",
-            step,
-            others,
-            quorum,
-            left_s,
-            self._is_deposed,
-            own,
-            self._read_answer,
-            self._shared.measure,
-            self._incarnations,
-            grace_s,
-        )
-        self._link.predicted.add(received_bytes=len(gathered.messages) * self._link.layout.payload_bytes("result"))
+        others = [worker for worker in cohort if worker != self._me]
+        return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s)
+
+    def _conclude(self, awaited: Awaited, aggregator: Aggregator, has_heard: bool) -> bool:
+        """Merge the answers of a round, or count it as void; False if another worker leads by now.
+
+        Args:
+            has_heard: whether another worker has answered.
+        """
+        step, has_result = awaited.round, aggregator.close()
         if self._is_deposed():
             self._log(
                 f"round {step}: worker {self._rounds.leader()} has taken over the lead; this worker's round "
                 "is discarded"
             )
-            return None
-        if others and not gathered.messages and self._is_deserted():
+            return False
+        if awaited.senders and not has_heard and self._is_deserted():
             self._withdraw(step)
-        self._state.note_gathered(gathered)
-        if gathered.is_void:
-            answered = f"{len(gathered.answers)} of {len(asked)} answered"
-            self._log(f"round {step} is void: {answered}; the model is unchanged")
-        return gathered
 
-    def _read_answer(self, message: Received) -> np.ndarray:
-        """The vector of an answer. Raises ValueError."""
-        if not self._has_scale:
-            return message.values
-        return scaling.unscaled(message.values, message.extras.get("exponent", 0.0))
+        self._state.note_gathered(len(aggregator.counted), aggregator.left_out, is_void=not has_result)
+        if has_result:
+            merged = self._shared.merge(self._driver, aggregator)
+            self._shared.adopt(merged, (self._state.term, step), self._shared.steps + self._mode.local_steps)
+        else:
+            answered = f"{len(aggregator.counted)} of {self._state.asked} answered"
+            self._log(f"round {step} is void: {answered}; the model is unchanged")
+        self._shared.end_round(step)
+        self._rounds.reuse(aggregator.release())
+        return True

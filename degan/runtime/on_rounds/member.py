@@ -8,12 +8,12 @@ import numpy as np
 
 from degan.data.base import Batch
 from degan.runtime.driver import Driver
-from degan.runtime.on_rounds.claims import answer_extras
-from degan.runtime.on_rounds.join import MISSED
 from degan.runtime.on_rounds.layout import has_scale
+from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
-from degan.runtime.on_rounds.shared import SharedVectors
-from degan.runtime.on_rounds.state import LeaderState
+from degan.runtime.on_rounds.peer_fields import answer_extras
+from degan.runtime.on_rounds.recovery import MISSED
+from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.training import scaling
 from peers.chaos.attacks import Attack

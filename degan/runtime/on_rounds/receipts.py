@@ -14,7 +14,7 @@ import numpy as np
 
 from degan.algorithms import Algorithm, OnRounds
 from degan.runtime.driver import Driver
-from degan.runtime.on_rounds.claims import is_count
+from degan.runtime.on_rounds.peer_fields import is_count
 
 FIELD = "merged"
 # In a checkpoint: the receipts, and then the round of this worker's open answer.

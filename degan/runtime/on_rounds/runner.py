@@ -5,13 +5,10 @@
     leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
 
 Here the parts of `degan.runtime.on_rounds` are put together: `leader` and `member` have the two sides of a round,
-and `state` has all that a leader knows and passes on.
+`aggregator` has the way from the answers to `merge`, and `leader_state` all that a leader knows and passes on.
 
 A step is a round. At a sync point (an evaluation, a snapshot, a checkpoint, the end) the leader posts the shared
 vectors (`round_end`). All live workers fetch them, and then hold the same model.
-
-`reduce` selects a robust rule instead of the weighted mean. The rule reduces the differences between the answers and
-the shared vectors. `clipped_mean` weighs the answers as the mean does; with the other rules all have the same weight.
 
 A worker that may lead follows all others; the other workers follow these alone. Only the cohort reads a round's model,
 and all workers do at a sync point. When the leader is gone, the next live worker of the list continues. It gets the
@@ -27,7 +24,7 @@ state.
 
 What always holds: between two rounds there is one model. A member that dies is missing from its round only. When the
 leader dies, at most its round is lost, as long as its node or one member of that round lives. Where `ask` gives
-something else than the shared vectors, the rounds since their newest state are lost (`degan.runtime.on_rounds.shared`).
+something else than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
 """
 
 from __future__ import annotations
@@ -47,15 +44,14 @@ from degan.runtime.mode import Arrays, Load
 from degan.runtime.needs import Needs, leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.announcements import Announcements
-from degan.runtime.on_rounds.cohort import Cohort
-from degan.runtime.on_rounds.join import MISSED, join
 from degan.runtime.on_rounds.layout import kinds_of, needs_of, peers_of, states_of, swapped_of
 from degan.runtime.on_rounds.leader import Leader
+from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.member import Member
-from degan.runtime.on_rounds.recovery import WANT
-from degan.runtime.on_rounds.shared import SharedVectors
-from degan.runtime.on_rounds.state import LeaderState
+from degan.runtime.on_rounds.recovery import MISSED, WANT, join
+from degan.runtime.on_rounds.selection import Cohort
+from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, rehearse
 from degan.runtime.training import Training

@@ -7,6 +7,9 @@ deadline. A worker that joins asks a live worker, drawn at random, for a copy of
 
 What always holds: a network is replaced only by one that has come whole and is finite. Each incoming network is either
 loaded or counted as missed.
+
+Source: the swap of Hardy, Le Merrer, Sericola, "MD-GAN", IPDPS 2019, algorithm 1. There each worker draws another
+worker at random. Two may draw the same one, a case that the paper leaves open. A derangement loses no discriminator.
 """
 
 from __future__ import annotations
@@ -19,9 +22,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from degan.runtime.on_rounds.claims import counters
-from degan.runtime.on_rounds.derangement import derangement
 from degan.runtime.on_rounds.link import Link
+from degan.runtime.on_rounds.peer_fields import counters
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
 from degan.training import names
@@ -33,6 +35,34 @@ from peers.types import Received
 # The kinds of a joiner's request, a small map, and of a network.
 WANT = "want_network"
 SWAP = "swap"
+
+_PURPOSE = 0x5A1D  # keeps this stream of random numbers apart from others drawn from the same seed
+
+
+def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, int]:
+    """For each worker the one that gets its discriminator; empty where there are fewer than two workers.
+
+    Permutations are drawn until one has no fixed point, so each derangement is equally likely. The result does not
+    depend on the order of `workers`, so every worker computes the same by itself.
+
+    Args:
+        seed: of the experiment, >= 0.
+        round: its number, >= 0.
+        workers: their numbers, each once, in any order.
+
+    Raises:
+        ValueError: a worker is listed twice.
+    """
+    givers = np.array(sorted(workers), dtype=np.int64)
+    if np.unique(givers).size < givers.size:
+        raise ValueError(f"a worker is listed twice in {sorted(workers)}")
+    if givers.size < 2:
+        return {}
+    random = np.random.default_rng(np.random.SeedSequence([seed, round, _PURPOSE]))
+    while True:
+        takers = random.permutation(givers)
+        if not (takers == givers).any():
+            return {int(giver): int(taker) for giver, taker in zip(givers, takers, strict=True)}
 
 
 class Incoming(NamedTuple):

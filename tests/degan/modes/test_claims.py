@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from degan.runtime.on_rounds.claims import answer_extras, mean_losses, plain_peer_info, whole
+from degan.runtime.on_rounds.peer_fields import answer_extras, mean_losses, plain_peer_info, whole
 from peers.errors import MessageError
 
 LARGEST = 2**48 - 1

@@ -12,7 +12,7 @@ import torch
 
 import config
 from degan.runtime.on_rounds import selection
-from degan.runtime.on_rounds.claims import plain_peer_info
+from degan.runtime.on_rounds.peer_fields import plain_peer_info
 from degan.runtime.on_rounds.runner import stragglers
 from degan.training.gan_pair import GanPair
 from peers.chaos.attacks import Attack

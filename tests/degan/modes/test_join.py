@@ -8,7 +8,7 @@ import time
 import numpy as np
 import pytest
 
-from degan.runtime.on_rounds.join import join
+from degan.runtime.on_rounds.recovery import join
 from peers.codecs.register import CODECS
 from peers.errors import LeaseExpiredError, MessageError
 from peers.options import Options
@@ -19,6 +19,7 @@ from peers.rounds.rounds import Rounds
 from peers.session.meet import Start
 from peers.types import Lease
 from tests.support.fleets import memory_buses
+from tests.support.gathers import gather
 
 SIZE = 8
 
@@ -167,8 +168,8 @@ def test_an_answer_to_the_former_incarnation_of_a_leader_is_none(pair):
     first.leadership.claim(0)
     second.session.send(0, "result", 5, np.zeros(SIZE, np.float32), {"term": 1.0})
     first.roster.until(lambda: first.messages.get("result", 1), lambda: "the answer")
-    gathered = first.gather("result", 5, [1], 1, 0.2)
-    assert gathered.is_void and gathered.missing == (1,)
+    gathered = gather(first, 5, [1], 0.2)
+    assert not gathered
     first.messages.open_round("result", 6)
     second.session.send(0, "result", 6, np.ones(SIZE, np.float32), {"term": 3.0})
-    assert list(first.gather("result", 6, [1], 1, 20.0).answers) == [1]
+    assert list(gather(first, 6, [1], 20.0)) == [1]

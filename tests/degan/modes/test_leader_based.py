@@ -244,13 +244,13 @@ def test_a_gather_waits_for_the_others_until_the_deadline_and_its_floor_at_least
     fleet, asked = Fleet(settings, memory_buses(4)), []
     pattern = fleet.modes[0].meeting.pattern
     gather = pattern.gather
-    pattern.gather = lambda *words: asked.append(inspect.signature(gather).bind(*words).arguments) or gather(*words)
+    pattern.gather = lambda *words: asked.append(words[0]._asdict()) or gather(*words)
     fleet.modes[0].driver.algorithm.choose = lambda live: [0, 1, 3]
     fleet.run(1)
     (arguments,) = asked
     assert least_s <= arguments["timeout_s"] <= 1000.0
     assert (arguments["kind"], arguments["round"], arguments["senders"]) == ("result", 1, [1, 3])
-    assert arguments["quorum"] == 2 and arguments["incarnations"] == {peer: f"life-{peer}" for peer in (1, 2, 3)}
+    assert arguments["incarnations"] == {peer: f"life-{peer}" for peer in (1, 2, 3)}
 
 
 def test_a_worker_at_a_sync_point_is_too_late_for_it_when_a_later_round_has_begun():

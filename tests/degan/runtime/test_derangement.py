@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.runtime.on_rounds.derangement import derangement
+from degan.runtime.on_rounds.swaps import derangement
 from degan.training.scaling import scaled, unscaled
 from peers.codecs.register import CODECS
 

@@ -7,12 +7,11 @@ import ast
 import pytest
 
 from degan import HOME
-from degan.runtime.on_rounds.cohort import Choices
-from degan.runtime.on_rounds.state import LeaderState
+from degan.runtime.on_rounds.leader_state import LeaderState
+from degan.runtime.on_rounds.selection import Choices
 from peers.errors import MessageError
 from peers.rounds.deadline import Deadline
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Gathered
 from peers.types import Received
 from tests.support.federations import experiment
 
@@ -26,7 +25,7 @@ def state_of(worker):
 def test_a_successor_announces_the_void_rounds_and_the_stop_of_its_predecessor():
     first, second = state_of(0), state_of(1)
     assert first.claim() and not first.claim()
-    first.note_gathered(Gathered({}, {}, (), True))
+    first.note_gathered(0, [], is_void=True)
     first.ask_to_stop()
     second.adopt(first.announce(5, first.term, is_asked_to_stop=False))
     assert second.announce(6, 2, is_asked_to_stop=True) == {"term": 2, "stop_at": 5, "void": 1}
@@ -41,7 +40,7 @@ def test_a_withdrawn_round_is_led_again_in_the_next_term():
 
 def test_a_checkpoint_restores_the_void_rounds_and_the_term():
     first, second = state_of(0), state_of(0)
-    first.note_gathered(Gathered({}, {}, (), True))
+    first.note_gathered(0, [], is_void=True)
     second.load_plain(first.to_plain(), term=3)
     assert second.to_plain() == first.to_plain() and (second.void_rounds, second.term) == (1, 3)
 

@@ -29,8 +29,10 @@ def lead_and_follow(monkeypatch, fleet, next_batches, spoils, is_awaited=False):
             content = content | spoils[round - 1]
         publish(session, kind, round, content, *rest)
 
-    def gather_sound(rounds, kind, round, senders, *rest):
-        return gather(rounds, kind, round, senders if is_awaited or round > len(spoils) else [], *rest)
+    def gather_sound(rounds, awaited, add):
+        return gather(
+            rounds, awaited if is_awaited or awaited.round > len(spoils) else awaited._replace(senders=[]), add
+        )
 
     def train_all(mode, next_batch):
         mode.begin([], {}, None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 
 import numpy as np
@@ -17,9 +16,10 @@ from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import Rounds, kept_entries, term_of
 from peers.session.meet import Start
 from peers.types import Entry, Lease, Slice
-from peers.wire.encode import encode_fields, encode_vector
+from peers.wire.encode import encode_fields
 from tests.support.feeds import Feed
 from tests.support.fleets import in_threads, memory_buses
+from tests.support.gathers import gather
 
 SIZE = 4
 LAYOUT = RoundLayout(b"testtest", {"result": (SIZE, CODECS["raw"])})
@@ -74,12 +74,6 @@ def tell(rounds, sender, kind, round, incarnation=None, **content):
     Feed(LAYOUT, rounds.messages)(Entry(sender, incarnation, 10**6, False, header, payload))
 
 
-def hand_in(rounds, sender, round, value, incarnation):
-    """Feed an answer as if the sender had sent it in that incarnation."""
-    ((header, payload),) = encode_vector(LAYOUT, "result", round, Slice(0, SIZE), ones(value))
-    Feed(LAYOUT, rounds.messages)(Entry(sender, incarnation, 10**6, False, header, bytes(payload), True))
-
-
 def answer(sender, leader, round, value=1.0, **extras):
     """Send an answer, and wait for its arrival."""
     before = leader.messages.arrivals
@@ -95,9 +89,8 @@ def test_an_answer_that_names_another_term_is_none(make):
     first.leadership.term = 3
     for sender, extras in zip(others, ({"term": 2.0}, {"term": 4.0}, {"term": 3.0}), strict=True):
         answer(sender, first, 1, **extras)
-    gathered = first.gather("result", 1, [1, 2, 3], 2, 0.0)
-    assert list(gathered.answers) == list(gathered.messages) == [3]
-    assert gathered.missing == (1, 2) and gathered.is_void
+    gathered = gather(first, 1, [1, 2, 3], 0.0)
+    assert list(gathered) == [3]
 
 
 def test_a_worker_that_left_after_a_round_has_answered_it_and_one_that_left_before_has_not(make):
@@ -108,79 +101,47 @@ def test_a_worker_that_left_after_a_round_has_answered_it_and_one_that_left_befo
     wait(first, lambda: not first.roster.live())
     seen = []
 
-    def is_off():
+    def leader():
         # The gather calls this first: it still waits for the answer of worker 2, and for no other.
         if not seen:
             seen.append(True)
             third.session.send(0, "result", 5, ones(), {})
-        return False
+        return 0
 
-    gathered = first.gather("result", 5, [1, 2], 1, LONG_S, is_off)
-    assert list(gathered.answers) == [2] and gathered.missing == (1,)
+    first.leader = leader
+    assert list(gather(first, 5, [1, 2], LONG_S)) == [2]
 
 
 def test_a_gather_is_over_at_once_when_somebody_else_leads(make):
     first, *_ = make(2)
-    gathered = first.gather("result", 1, [1], 1, LONG_S, lambda: True)
-    assert gathered.missing == (1,) and gathered.is_void and first.roster.wait_s < LONG_S / 2
+    first.leadership.note(1, 5)
+    assert not gather(first, 1, [1], LONG_S) and first.roster.wait_s < LONG_S / 2
 
 
 def test_only_those_that_were_asked_are_gathered(make):
     first, second, third = make(3)
     answer(second, first, 1)
     answer(third, first, 1)
-    assert list(first.gather("result", 1, [2], 1, LONG_S).answers) == [2]
+    assert list(gather(first, 1, [2], LONG_S)) == [2]
 
 
 # --- valid answers --------------------------------------------------------------------------------
 
 
-def test_an_unreadable_answer_is_counted_as_not_finite_and_is_missing_from_the_quorum(make):
-    lines = []
-    first, second, third = make(3, lines=lines)
-
-    def read(message):
-        if message.extras["part"] == 1.0:
-            raise ValueError("nothing that we know")
-        return message.values * 2
-
-    answer(second, first, 1, part=1.0)
-    answer(third, first, 1, part=2.0)
-    gathered = first.gather("result", 1, [1, 2], 3, LONG_S, own=ones(5.0), read=read)
-    assert {worker: values[0] for worker, values in gathered.answers.items()} == {0: 5.0, 2: 2.0}
-    assert list(gathered.messages) == [1, 2] and gathered.missing == () and gathered.is_void
-    assert first.stats()["dropped"] == {"not_finite": 1}
-    assert "round 1: the result of worker 1 is not finite; left out" in lines
+def test_an_answer_with_another_tag_is_none_and_a_sender_that_refuses_is_not_awaited(make):
+    first, *others = make(4)
+    answer(others[0], first, 1, attempt=7.0)
+    answer(others[1], first, 1, attempt=6.0)
+    for sender in (2, 3):
+        tell(first, sender, "round_end", 1, attempt=7.0)
+    assert list(gather(first, 1, [1, 2, 3], LONG_S, tag={"attempt": 7.0}, refusal="round_end")) == [1]
+    assert first.roster.wait_s < LONG_S / 2
 
 
-def test_a_quorum_counts_our_own_answer(make):
-    first, second = make(2)
-    answer(second, first, 1)
-    assert not first.gather("result", 1, [1], 2, LONG_S, own=ones()).is_void
-    answer(second, first, 2)
-    assert first.gather("result", 2, [1], 2, LONG_S).is_void
-
-
-def test_an_answer_far_larger_than_usual_by_the_given_measure_is_left_out(make):
-    lines = []
-    first, second, third = make(3, lines=lines, norm_gate=10.0, offences=9)
-    for round in range(1, 7):
-        answer(second, first, round, 100.0)
-        answer(third, first, round, 100.0 if round < 6 else 111.0)
-        gathered = first.gather("result", round, [1, 2], 1, LONG_S, measure=lambda x: float(abs(x[0] - 99.0)))
-    # The value is eleven away where the others are one away; its own norm differs by a tenth.
-    assert list(gathered.answers) == [1] and first.stats()["dropped"] == {"gated": 1}
-    assert "round 6: the result of worker 2 is far larger than usual; left out" in lines
-
-
-def test_a_banned_worker_is_heard_again_in_a_new_incarnation(make):
-    first, _ = make(2, offences=1)
-    found = []
-    for round, value, incarnation in ((1, math.nan, "a"), (2, 1.0, "a"), (3, 1.0, "b")):
-        hand_in(first, 1, round, value, incarnation)
-        found.append(list(first.gather("result", round, [1], 1, LONG_S).answers))
-    assert found == [[], [], [1]]
-    assert first.stats()["dropped"] == {"not_finite": 1, "banned": 1} and first.stats()["banned"] == []
+def test_a_gather_is_over_when_too_few_answers_can_still_come(make):
+    first, _, third = make(3)
+    third.session.publish("goodbye", 0, {})
+    assert not gather(first, 1, [1, 2], LONG_S, least=2) and first.roster.wait_s < LONG_S / 2
 
 
 def test_a_message_that_does_not_fit_is_an_offence(make, buses):
@@ -189,7 +150,7 @@ def test_a_message_that_does_not_fit_is_an_offence(make, buses):
     buses[1].publish(encode_fields(other, "stop", 1, {}))
     wait(first, lambda: first.messages.counts())
     answer(second, first, 1)
-    first.gather("result", 1, [1], 1, LONG_S)
+    first.screen.usable(Slice(0, SIZE), [])
     assert first.stats()["offences"] == {"1": 1} and first.stats()["dropped"] == {"fingerprint": 1}
 
 
@@ -298,6 +259,6 @@ def test_a_failed_publication_is_raised_by_the_next_wait(make, buses):
 
 def test_the_time_that_a_worker_waits_is_counted(make):
     first, _ = make(2)
-    first.gather("result", 1, [1], 1, 0.05)
-    first.gather("result", 2, [1], 1, 0.07)
+    gather(first, 1, [1], 0.05)
+    gather(first, 2, [1], 0.07)
     assert 0.12 <= first.roster.wait_s == first.stats()["wait_s"] < LONG_S

@@ -25,6 +25,7 @@ from peers.types import Entry, Lease, Posted, Slice
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 from tests.support.fleets import HANG_S, in_threads, memory_buses, redis_buses
+from tests.support.gathers import gather
 
 RUNS = itertools.count()
 SIZE = RAW_BYTES // 4 + 1000  # A vector of this size has more than one entry.
@@ -310,32 +311,32 @@ def test_answers_are_gathered_by_sender(make_rounds):
     def lead():
         first.messages.open_round("result", 1)
         first.session.publish("round_start", 1, {"term": 1, "cohort": [1, 2, 3]})
-        return first.gather("result", 1, [1, 2, 3], 3, 20.0)
+        return gather(first, 1, [1, 2, 3], 20.0)
 
     gathered, *_ = in_threads([lead, *(lambda w=w: answer(w) for w in (1, 2, 3))])
-    assert list(gathered.answers) == [1, 2, 3] and not gathered.missing and not gathered.is_void
-    for worker, message in gathered.messages.items():
+    assert list(gathered) == [1, 2, 3]
+    for worker, message in gathered.items():
         np.testing.assert_array_equal(message.values, values[worker])
         assert message.extras == {"d_loss": 0.25 * worker}
     assert len(first.deadline.to_plain()) == 3
 
 
-def test_a_gather_ends_when_the_missing_are_gone_and_is_void_under_its_quorum(make_rounds):
+def test_a_gather_ends_when_the_missing_are_gone_or_at_its_deadline(make_rounds):
     first, second, third = make_rounds(3)
     third.session.publish("stop", 0, {})
     first.roster.until(lambda: first.messages.all_of("stop"), lambda: "the hello before it")
     second.session.send(0, "result", 1, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.get("result", 1), lambda: "the answer")
     back = drop(first.roster, 2)
-    gathered = first.gather("result", 1, [1, 2], 2, 20.0)
-    assert list(gathered.answers) == [1] and gathered.missing == (2,) and gathered.is_void
+    gathered = gather(first, 1, [1, 2], 20.0)
+    assert list(gathered) == [1]
     # The deadline ends the gather as well; a later answer is late, and the deadline learns from it.
     back(2)
     first.messages.open_round("result", 2)
     second.session.send(0, "result", 2, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.get("result", 1, 2), lambda: "the answer")
-    gathered = first.gather("result", 2, [1, 2], 1, 0.05)
-    assert gathered.missing == (2,) and not gathered.is_void
+    gathered = gather(first, 2, [1, 2], 0.05)
+    assert list(gathered) == [1]
     known = len(first.deadline.to_plain())
     third.session.send(0, "result", 2, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.counts().get("late"), lambda: "the late answer")
@@ -346,20 +347,19 @@ def test_a_worker_that_repeats_its_answer_keeps_no_gather_from_its_end(make_roun
     first, second = make_rounds(2)
     measured = []
 
-    def measure(values):
+    def add(answer):
         """Each time an answer is read, the next one of the same worker is there."""
-        measured.append(values[0])
+        measured.append(answer.values[0])
         if len(measured) < 20:
             second.session.send(0, "result", 1, np.full(SIZE, 1 + len(measured), np.float32))
             first.roster.until(lambda: newest() > len(measured), lambda: "the answer")
-        return 1.0
 
     def newest():
         return first.messages.get("result", 1).values[0]
 
     second.session.send(0, "result", 1, np.ones(SIZE, np.float32))
-    gathered = first.gather("result", 1, [1], 1, 20.0, measure=measure)
-    assert measured == [1] and gathered.answers[1][0] == 1
+    gathered = gather(first, 1, [1], 20.0, add)
+    assert measured == [1] and gathered[1].values[0] == 1
 
 
 def test_a_worker_restarted_since_it_was_asked_is_not_awaited(make_rounds, buses):
@@ -373,8 +373,8 @@ def test_a_worker_restarted_since_it_was_asked_is_not_awaited(make_rounds, buses
     ((header, payload),) = fields("hello", 7, is_joining=False, is_replaying=False)
     Feed(layout(), first.messages)(Entry(2, "another", 1, True, header, payload))
     assert 2 in first.roster.live()
-    gathered = first.gather("result", 1, [1, 2], 1, 20.0, incarnations=incarnations)
-    assert list(gathered.answers) == [1] and gathered.missing == (2,)
+    gathered = gather(first, 1, [1, 2], 20.0, incarnations=incarnations)
+    assert list(gathered) == [1]
     assert first.roster.wait_s < 10
 
 

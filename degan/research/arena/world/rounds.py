@@ -17,16 +17,16 @@ from degan.runtime.connect import begin_with, norm_gate
 from degan.runtime.driver import Driver
 from degan.runtime.needs import leaders_of
 from degan.runtime.on_rounds import swaps
-from degan.runtime.on_rounds.cohort import Choices
-from degan.runtime.on_rounds.derangement import derangement
-from degan.runtime.on_rounds.global_state import HeldVectors
+from degan.runtime.on_rounds.aggregator import Aggregation
 from degan.runtime.on_rounds.layout import ASKED, MODEL, has_scale, kinds_of, moments_of, states_of, swapped_of
 from degan.runtime.on_rounds.runner import deadline_of, stragglers
-from degan.runtime.on_rounds.selection import quorum
+from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.shared_vectors import HeldVectors
+from degan.runtime.on_rounds.swaps import derangement
 from degan.settings.schema.modes import in_rounds
 from degan.training import names, scaling
 from peers.codecs.base import round_off
-from peers.types import Received, Slice
+from peers.types import Received
 from peers.vectors.buffers import BufferPool
 from peers.vectors.screen import Screen
 from peers.wire.layout import payloads_of
@@ -45,7 +45,7 @@ class Member:
         shared: the newest shared vectors that it has.
     """
 
-    def __init__(self, world: World, worker: Worker, local_steps: int, buffers: BufferPool):
+    def __init__(self, world: World, worker: Worker, local_steps: int):
         settings = world.settings
         self._world, self.worker = world, worker
         self._optimiser_state = in_rounds(settings.mode).optimiser_state
@@ -55,7 +55,7 @@ class Member:
         # The simulated clock decides how many steps fit into the time.
         self._time_s, self.training.time_s = self.training.time_s, None
         self.driver = Driver(settings, worker.number, self.training)
-        self.shared = HeldVectors(settings, world.rehearsed, self.training, buffers)
+        self.shared = HeldVectors(settings, world.rehearsed, self.training)
         self.shared.model = self.shared.rounded("start", self.driver.start({}))
 
     def hold(self, model: np.ndarray) -> None:
@@ -95,9 +95,9 @@ class Rounds:
     def __init__(self, world: World):
         settings, learner = world.settings, world.learner
         self._world, self._mode = world, in_rounds(settings.mode)
-        weak, buffers = stragglers(settings), BufferPool()
+        weak = stragglers(settings)
         self._members = [
-            Member(world, worker, weak.get(worker.number, self._mode.local_steps), buffers) for worker in world.workers
+            Member(world, worker, weak.get(worker.number, self._mode.local_steps)) for worker in world.workers
         ]
         self._leaders = [self._members[number] for number in leaders_of(settings)]
         self._leader = self._leaders[0]
@@ -107,11 +107,10 @@ class Rounds:
         peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
         self._choices = Choices(settings, dict(enumerate(peer_infos)))
         self._deadline = deadline_of(settings)
-        self._screen = Screen(
-            0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None
-        )
+        screen = Screen(0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None)
+        self._aggregation = Aggregation(settings, world.rehearsed, screen, self._choices, BufferPool())
         self._unmerged = Counter[str]()
-        world.left_out += [self._screen.counts, self._unmerged]
+        world.left_out += [screen.counts, self._unmerged]
         states = states_of(settings, learner, world.rehearsed)
         self._question_codec = states.get(ASKED, states[MODEL])[1]
         self._answer_codec = kinds_of(settings, learner, world.rehearsed)["result"][1]
@@ -177,19 +176,18 @@ class Rounds:
         sizes = world.rehearsed.asked
         question = shared.model if sizes is None else shared.joined("ask", asked, sizes)
 
-        answers = self._gather(step, cohort, question)
-        terms = [Received("result", worker, "", step, norm=shared.measure(answers[worker])) for worker in answers]
-        usable = sorted(self._screen.usable(Slice(0, 1), terms))
+        aggregator = self._aggregation.begin(shared.model, len(cohort))
+        for worker, answer in self._gather(step, cohort, question).items():
+            aggregator.add(Received("result", worker, "", step, values=answer))
         world.enter(leader.worker)
-        if usable and len(usable) >= quorum(self._mode.quorum, len(cohort)):
-            answers = {worker: answers[worker] for worker in usable}
-            shared.model = shared.merge(leader.driver, answers, self._choices.weights(usable))
+        if aggregator.close():
+            shared.model = shared.merge(leader.driver, aggregator)
             if not shared.trains_in_place:
                 shared.hold()
             world.learner.average((0, world.learner.size), self._mode.local_steps)
             self._steps += self._mode.local_steps
         else:
-            self._unmerged["void"] += len(usable)
+            self._unmerged["void"] += len(aggregator.counted)
         if self._swapped and self._choices.swaps_after(step, len(cohort)):
             self._swap(step, cohort)
 

@@ -1,4 +1,4 @@
-"""Claims of peers in small maps, checked before use."""
+"""The fields that peers send in small maps, checked before use."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ Every worker keeps it, so any worker that may lead can continue in the leader's 
     a leader     `claim` -> `announce` -> `note_asked` -> `note_gathered` or `withdraw`
 
 Other objects read the attributes, and change them only through these methods. The shared vectors and their version
-belong to `degan.runtime.on_rounds.shared`.
+belong to `degan.runtime.on_rounds.shared_vectors`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from degan.runtime.on_rounds.claims import whole
-from degan.runtime.on_rounds.cohort import Choices
+from degan.runtime.on_rounds.peer_fields import whole
 from degan.runtime.on_rounds.recovery import version_of
+from degan.runtime.on_rounds.selection import Choices
 from peers.errors import MessageError
 from peers.rounds.deadline import Deadline
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Gathered, term_of
+from peers.rounds.rounds import term_of
 from peers.types import Received
 
 
@@ -143,11 +143,10 @@ class LeaderState:
         """This worker waits for the answers of a cohort."""
         self.asked = len(cohort)
 
-    def note_gathered(self, gathered: Gathered) -> None:
-        """The answers of this worker's round have come."""
-        self.answered = len(gathered.answers)
-        self._left_out = sorted(gathered.messages.keys() - gathered.answers.keys())
-        self.void_rounds += gathered.is_void
+    def note_gathered(self, answered: int, left_out: list[int], is_void: bool) -> None:
+        """This worker's round is over: so many answers can be used, and those of these workers cannot."""
+        self.answered, self._left_out = answered, [worker for worker in left_out if worker != self._me]
+        self.void_rounds += is_void
 
     def withdraw(self) -> None:
         """Take a round back. It is led again in the next term, in which no earlier announcement or answer counts."""

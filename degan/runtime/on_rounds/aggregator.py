@@ -1,0 +1,175 @@
+"""The answers of one round on their way to `merge`. No I/O: a real leader and the arena use the same objects.
+
+    add(answer) ... -> close() -> result()
+
+| class | `merge` gets |
+| --- | --- |
+| `PlainAggregator` | each answer that has passed the update filter, and their weighted mean |
+| `RobustAggregator` | the same, with the rule of `mode.reduce` in place of the mean |
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from degan.algorithms import Received as Answers
+from degan.runtime.on_rounds.layout import has_scale
+from degan.runtime.on_rounds.selection import Choices, quorum
+from degan.runtime.rehearsal import Rehearsal, copied
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import in_rounds
+from degan.training import names, scaling
+from peers.types import Received, Slice
+from peers.vectors import reduce as robust
+from peers.vectors.buffers import BufferPool
+from peers.vectors.screen import Screen
+
+
+class Aggregator(abc.ABC):
+    """The answers of one round.
+
+    Attributes:
+        counted: after `close`, the workers whose answers can be used, in order.
+        left_out: after `close`, those whose answers the update filter has refused.
+    """
+
+    def __init__(self) -> None:
+        self.counted: list[int] = []
+        self.left_out: list[int] = []
+
+    @abc.abstractmethod
+    def add(self, answer: Received) -> None:
+        """Take a worker's answer, with the memory of its values; a leader does so while others are on their way."""
+
+    @abc.abstractmethod
+    def close(self) -> bool:
+        """No more answers come; returns whether there is a result. Without one the round is void."""
+
+    @abc.abstractmethod
+    def result(self) -> Answers:
+        """What `merge` gets."""
+
+    @abc.abstractmethod
+    def release(self) -> list[np.ndarray]:
+        """After `merge`: the arrays whose memory may be used again."""
+
+
+class Aggregation(NamedTuple):
+    """What the aggregators of all rounds of a leader have in common.
+
+    Attributes:
+        found: the vectors that the algorithm sends.
+        screen: the update filter, which remembers earlier rounds.
+        choices: has the weights.
+        buffers: has the memory for sums.
+    """
+
+    settings: Experiment
+    found: Rehearsal
+    screen: Screen
+    choices: Choices
+    buffers: BufferPool
+    log: Callable[[str], None] = lambda line: None
+
+    def begin(self, shared: np.ndarray, asked: int) -> Aggregator:
+        """The aggregator of a round in which so many workers answer to these shared vectors, as one."""
+        is_plain = in_rounds(self.settings.mode).reduce == "mean"
+        return (PlainAggregator if is_plain else RobustAggregator)(self, shared, asked)
+
+
+class PlainAggregator(Aggregator):
+    """Keeps each answer. One that is not finite, or has a far larger norm than usual, is left out and logged."""
+
+    def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
+        super().__init__()
+        self._mode, self._found = in_rounds(aggregation.settings.mode), aggregation.found
+        self._screen, self._choices = aggregation.screen, aggregation.choices
+        self._buffers, self._log = aggregation.buffers, aggregation.log
+        self._has_scale = has_scale(aggregation.settings, aggregation.found)
+        self._shared, self._quorum = shared, quorum(self._mode.quorum, asked)
+        self._answers: dict[int, Received] = {}
+        self._weights: dict[int, float] = {}
+
+    def add(self, answer: Received) -> None:
+        values, norm = answer.values, math.nan
+        # An answer with an impossible exponent keeps the norm NaN.
+        with contextlib.suppress(ValueError):
+            if self._has_scale:
+                values = scaling.unscaled(values, answer.extras.get("exponent", 0.0))
+            norm = self._measure(values)
+        self._answers[answer.sender] = dataclasses.replace(answer, values=values, norm=norm)
+
+    def _measure(self, answer: np.ndarray) -> float:
+        """The size of an answer: how far it moves the shared vectors, where it has the same ones."""
+        sizes = self._found.answer
+        if sizes == self._found.given:
+            return robust.distance(answer, self._shared)
+        if 1 not in sizes.values() or not robust.is_finite(answer):
+            return robust.norm(answer)
+        # A single number, such as FedNova's count of steps, is no change: a fast site would be far larger than usual.
+        vectors = names.split(answer, sizes, sizes).values()
+        return math.hypot(*(robust.norm(vector) for vector in vectors if vector.size > 1))
+
+    def close(self) -> bool:
+        answers = [self._answers[worker] for worker in sorted(self._answers)]
+        self.counted = sorted(self._screen.usable(Slice(0, sum(self._found.answer.values())), answers))
+        self.left_out = sorted(self._answers.keys() - self.counted)
+        for worker in self.left_out:
+            if not self._screen.is_banned(worker):
+                answer = self._answers[worker]
+                why = "far larger than usual" if math.isfinite(answer.norm) else "not finite"
+                self._log(f"round {answer.round}: the result of worker {worker} is {why}; left out")
+        return len(self.counted) >= max(1, self._quorum)
+
+    def result(self) -> Answers:
+        self._weights = self._choices.weights(self.counted)
+        return Answers(self._weights, dict.fromkeys(self.counted, 0), self._copy, self._mean, self._total)
+
+    def release(self) -> list[np.ndarray]:
+        return [self._answers[worker].values for worker in self.counted]
+
+    def _vectors(self, worker: int) -> dict[str, np.ndarray]:
+        return names.split(self._answers[worker].values, self._found.answer, self._found.answer)
+
+    def _copy(self, worker: int) -> dict[str, np.ndarray]:
+        return copied(self._vectors(worker))
+
+    def _mean(self, name: str) -> np.ndarray:
+        terms = [(weight, self._vectors(worker)[name]) for worker, weight in self._weights.items()]
+        total, scratch = (self._buffers.take(self._found.answer[name]) for _ in range(2))
+        robust.weighted_sum(terms, total, scratch)
+        self._buffers.give(scratch)
+        return total
+
+    def _total(self, vectors: list[np.ndarray]) -> np.ndarray:
+        return robust.plain_sum(vectors)
+
+
+class RobustAggregator(PlainAggregator):
+    """Reduces the differences between the answers and the shared vectors. Only `clipped_mean` weighs the answers."""
+
+    def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
+        super().__init__(aggregation, shared, asked)
+        self._rule = robust.build(self._mode.reduce, self._mode.byzantine)
+
+    def _mean(self, name: str) -> np.ndarray:
+        given = self._found.given
+        is_shared = given.get(name) == self._found.answer[name]
+        centre = names.split(self._shared, given, given)[name] if is_shared else np.float32(0)
+        changes = [self._vectors(worker)[name] - centre for worker in self.counted]
+        if self._mode.reduce == "clipped_mean":
+            return np.asarray(centre + robust.clipped_mean(changes, weights=list(self._weights.values())))
+        return np.asarray(centre + self._rule(changes))
+
+    def _total(self, vectors: list[np.ndarray]) -> np.ndarray:
+        # A robust rule needs at least three.
+        if len(vectors) < 3:
+            return super()._total(vectors)
+        return self._rule(vectors) * np.float32(len(vectors))

@@ -1,0 +1,10 @@
+"""The answers that a leader gathers."""
+
+from __future__ import annotations
+
+from peers.rounds.rounds import Awaited
+
+
+def gather(rounds, round, senders, timeout_s, add=lambda answer: None, **more):
+    """The answers of a round by sender, in worker order; `more` has further fields of `Awaited`."""
+    return dict(sorted(rounds.gather(Awaited("result", round, senders, timeout_s, **more), add).items()))
