@@ -44,7 +44,7 @@ Contract = TypeVar("Contract", bound=Algorithm)
 
 
 class Sampler(Protocol):
-    """Draws the cohort that the settings ask for; `degan.runtime.on_rounds.cohort.Choices`."""
+    """Draws the cohort that the settings ask for; `degan.runtime.on_rounds.selection.Choices`."""
 
     def sample(self, live: list[int], step: int) -> list[int]: ...
 

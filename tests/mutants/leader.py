@@ -5,9 +5,9 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 LEADER = "degan/runtime/on_rounds/leader.py"
-STATE = "degan/runtime/on_rounds/state.py"
-SHARED = "degan/runtime/on_rounds/shared.py"
-COHORT = "degan/runtime/on_rounds/cohort.py"
+STATE = "degan/runtime/on_rounds/leader_state.py"
+SHARED = "degan/runtime/on_rounds/shared_vectors.py"
+COHORT = "degan/runtime/on_rounds/selection.py"
 LAYOUT = "degan/runtime/on_rounds/layout.py"
 DISCRIMINATORS = "degan/modes/multi_discriminator.py"
 BY_HAND = "tests/degan/modes/test_federated_by_hand.py::test_"
@@ -53,7 +53,7 @@ MUTANTS = (
     ),
     Mutant(
         "with half precision the model never changes",
-        "degan/runtime/on_rounds/global_state.py",
+        "degan/runtime/on_rounds/shared_vectors.py",
         "return merged",
         "return merged if self._codec.is_exact else self.model",
         f"{BY_HAND}with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns",
@@ -125,8 +125,8 @@ MUTANTS = (
     Mutant(
         "an answer to an earlier term counts",
         "peers/rounds/rounds.py",
-        'x.extras.get("term", term) == term]',
-        'x.extras.get("term", term) <= term]',
+        'said.get("term", term) == term',
+        'said.get("term", term) <= term',
         "tests/peers/rounds/test_gathers.py::test_an_answer_that_names_another_term_is_none",
     ),
     Mutant(

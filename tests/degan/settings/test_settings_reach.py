@@ -311,7 +311,7 @@ def leader_rows(mode: str) -> tuple[Row, ...]:
         # A leader that does not train gathers, and has no answer of its own.
         Row(
             f"mode[{mode}].leader_trains",
-            lambda w: {own is None for own in w.calls.all("Rounds.gather", "own")},
+            lambda w: {all(answer.incarnation for answer in w.calls.all("PlainAggregator.add", "answer"))},
             {True},
         ),
         Row(f"mode[{mode}].deadline.floor_s", sees("Deadline.floor_s")),
@@ -402,7 +402,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         Row("mode[federated].sign", sees("weights.sign")),
         Row("mode[federated].optimiser_state", has_moments, {True}),
         # A quorum of 0.6 of the four training workers is two.
-        Row("mode[federated].quorum", sees("Rounds.gather.quorum"), 2),
+        Row("mode[federated].quorum", sees("quorum.->"), 2),
         Row("mode[federated].codec", kinds("result"), (3 * (G + D), "bfloat16")),
         Row("mode[federated].codec", posted_as("model"), {"bfloat16"}),
     ),
@@ -436,7 +436,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         Row("mode[multi_discriminator].swap_every", lambda w: set(w.calls.all("Swaps.begin", "round")), {2, 4, 6}),
         Row("mode[multi_discriminator].swap_optimiser", kinds("swap"), (D, "raw")),
         # The quorum is three of the four training workers.
-        Row("mode[multi_discriminator].quorum", sees("Rounds.gather.quorum"), 3),
+        Row("mode[multi_discriminator].quorum", sees("quorum.->"), 3),
     ),
     ("multi_discriminator", "robust"): (
         *robust("multi_discriminator"),
