@@ -85,7 +85,10 @@ def train(task: str, seed: int, data: Path, out: Path) -> degan.Run:
     settings["run"] = settings["run"] | {"personal": True, "evaluate_every": 0, "snapshot_every": 0}
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         return degan.train(
-            {"seed": seed, "device": "cpu", "peers": SITES, **settings}, out=out / "run", processes=False, **parts
+            {"seed": seed, "device": "cpu", "peers": SITES, "connect_timeout_s": 600, **settings},
+            out=out / "run",
+            processes=False,
+            **parts,
         )
 
 
