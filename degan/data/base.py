@@ -94,6 +94,14 @@ class Source(ABC):
         """The samples at `indices`, in that order, with their labels. Raises as `take`."""
         return Batch(self.take(indices), torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)]))
 
+    def compact(self, indices: Indices) -> torch.Tensor:
+        """As `take`; but images of 8 bits as uint8, which `scaled` turns into the same values."""
+        return self.take(indices)
+
+    def compact_batch(self, indices: Indices) -> Batch:
+        """As `batch`, with the samples of `compact`."""
+        return Batch(self.compact(indices), torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)]))
+
     def items(self, indices: Indices) -> list[Any]:
         """The samples at `indices` one by one, for `collate`. Raises as `take`."""
         return list(zip(*self.batch(indices), strict=True))
@@ -144,6 +152,9 @@ class Subset(Source):
     def take(self, indices: Indices) -> torch.Tensor:
         return self._whole.take(self._indices[np.asarray(indices, dtype=np.int64)])
 
+    def compact(self, indices: Indices) -> torch.Tensor:
+        return self._whole.compact(self._indices[np.asarray(indices, dtype=np.int64)])
+
     def items(self, indices: Indices) -> list[Any]:
         return self._whole.items(self._indices[np.asarray(indices, dtype=np.int64)])
 
@@ -167,7 +178,10 @@ class ImageSource(Source):
         self._pixels = np.ascontiguousarray(pixels, dtype=np.uint8)
 
     def take(self, indices: Indices) -> torch.Tensor:
-        return to_floats(self._pixels[np.asarray(indices, dtype=np.int64)])
+        return scaled(self.compact(indices))
+
+    def compact(self, indices: Indices) -> torch.Tensor:
+        return torch.from_numpy(self._pixels[np.asarray(indices, dtype=np.int64)])
 
     def content(self) -> Content:
         return [self._pixels]
@@ -208,7 +222,12 @@ def sha256_of(content: Content) -> str:
 
 def to_floats(pixels: np.ndarray) -> torch.Tensor:
     """uint8 0..255 to float32 -1..1, of the same shape."""
-    return torch.from_numpy(pixels).to(torch.float32).div_(127.5).sub_(1.0)
+    return scaled(torch.from_numpy(pixels))
+
+
+def scaled(pixels: torch.Tensor) -> torch.Tensor:
+    """As `to_floats`, of a tensor on any device."""
+    return pixels.to(torch.float32).div_(127.5).sub_(1.0)
 
 
 def at_once(most: int, sample_shape: Sequence[int]) -> int:

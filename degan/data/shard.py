@@ -6,12 +6,32 @@ stopped worker would have taken next.
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
+from typing import Protocol
+
 import numpy as np
 
 from degan.data.base import Batch, Source
 from degan.errors import DataError
 
 _PURPOSE = 0x5A4D  # keeps this stream of random numbers apart from others drawn from the same seed
+
+
+class Reader(Protocol):
+    """Reads the batches of a shard, perhaps ahead; `degan.training.loader.Loader`.
+
+    Attributes:
+        wait_s: how long the training has waited for batches in all.
+    """
+
+    wait_s: float
+
+    def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
+        """The batch with this number, from 0 over all epochs, which has the samples at `indices` of the source."""
+
+    def close(self) -> None:
+        """End the processes that read ahead; a further batch starts them again."""
 
 
 class Shard:
@@ -27,6 +47,9 @@ class Shard:
         worker: this worker's number, >= 0.
         batch_size: samples in a batch.
 
+    Attributes:
+        reader: of `next_batch`; None for the source itself.
+
     Raises:
         DataError: the shard is empty.
     """
@@ -39,6 +62,7 @@ class Shard:
         self._seed, self._worker, self._batch_size = seed, worker, batch_size
         self._epoch, self._batch = 0, 0
         self._order = self._permutation(0)
+        self.reader: Reader | None = None
 
     def __len__(self) -> int:
         """How many samples this worker holds."""
@@ -72,7 +96,21 @@ class Shard:
     @property
     def drawn(self) -> int:
         """How many samples have been taken in all, earlier epochs included."""
-        return (self._epoch * self.batches_per_epoch + self._batch) * self._batch_size
+        return self._number * self._batch_size
+
+    @property
+    def _number(self) -> int:
+        return self._epoch * self.batches_per_epoch + self._batch
+
+    @property
+    def wait_s(self) -> float:
+        """How long `next_batch` has waited for its reader in all."""
+        return 0.0 if self.reader is None else self.reader.wait_s
+
+    def close(self) -> None:
+        """End the processes of the reader."""
+        if self.reader is not None:
+            self.reader.close()
 
     def next_batch(self) -> Batch:
         """The next samples, float32 `(batch, *sample_shape)` in [-1, 1], with their labels, int64 `(batch,)`."""
@@ -80,9 +118,18 @@ class Shard:
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._permutation(self._epoch)
         start = self._batch * self._batch_size
-        batch = self._source.batch(self._order[start : start + self._batch_size])
+        indices = self._order[start : start + self._batch_size]
+        batch = self._source.batch(indices) if self.reader is None else self.reader.batch(self, self._number, indices)
         self._batch += 1
         return batch
+
+    def batches_from(self, number: int) -> Iterator[tuple[int, np.ndarray]]:
+        """The number and the indices of each batch from this one on; the position stays."""
+        size, batches = self._batch_size, self.batches_per_epoch
+        for epoch in itertools.count(number // batches):
+            order = self._permutation(epoch)
+            for batch in range(max(0, number - epoch * batches), batches):
+                yield epoch * batches + batch, order[batch * size : (batch + 1) * size]
 
     def holds(self, classes: int) -> np.ndarray:
         """Whether this worker has samples of each class, bool (classes,)."""
@@ -93,8 +140,10 @@ class Shard:
         return self._source.batch(self._indices[numbers])
 
     def rewound(self) -> Shard:
-        """Another shard of the same samples, before its first batch."""
-        return Shard(self._source, self._indices, self._seed, self._worker, self._batch_size)
+        """Another shard of the same samples and reader, before its first batch."""
+        shard = Shard(self._source, self._indices, self._seed, self._worker, self._batch_size)
+        shard.reader = self.reader
+        return shard
 
     def state(self) -> dict[str, int]:
         """The position as plain integers, with the values that the position depends on."""

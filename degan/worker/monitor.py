@@ -36,6 +36,7 @@ from degan.utils.atomic import write_whole
 from degan.utils.seeds import spawn_seed
 from degan.worker import describe
 from degan.worker.best_round import BestRound
+from degan.worker.bottleneck import advised_workers
 from degan.worker.progress import Moment
 from degan.worker.setup import Setup
 from degan.worker.trackers import Trackers
@@ -87,6 +88,9 @@ class Monitor:
         self._since = 0
         self._since_s: dict[str, float] = {}
         self._losses: dict[str, list[float]] = defaultdict(list)
+        # The seconds of training and of waiting for data, and the samples, before this incarnation's first step.
+        self._began = 0.0, 0.0, 0
+        self._has_advised = False
 
     def forget_after(self, step: int) -> None:
         """Drop the statistics after `step`, because the worker trains these steps again."""
@@ -107,7 +111,8 @@ class Monitor:
 
     def begin_line(self, step: int, trained_s: float) -> None:
         """The first line of statistics is of the steps after `step`."""
-        self._since, self._since_s = step, _seconds(trained_s, self._mode.stats())
+        self._since, self._since_s = step, self._seconds(trained_s, self._mode.stats())
+        self._began = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: Company) -> None:
         """Note the losses of a step. An algorithm may have a figure in some steps alone."""
@@ -118,13 +123,14 @@ class Monitor:
     def write_line(self, step: int, trained_s: float, alone_steps: int) -> None:
         """Write a line of statistics. Its losses and seconds are means over the steps since the line before."""
         stats = self._mode.stats()
-        seconds = _seconds(trained_s, stats)
+        seconds = self._seconds(trained_s, stats)
         line = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
         line |= {name: sum(values) / len(values) for name, values in self._losses.items()}
         line |= stats
         line |= {name: (total - self._since_s[name]) / (step - self._since) for name, total in seconds.items()}
         if alone_steps:
             line["alone_steps"] = alone_steps
+        line |= self._advice(trained_s)
 
         self._journal.stats(line)
         self._tell_node()
@@ -132,6 +138,23 @@ class Monitor:
         self._line = line
         self._since, self._since_s = step, seconds
         self._losses.clear()
+
+    def _seconds(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
+        """The seconds since the start, by their names in a line of statistics."""
+        return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in SPENT}
+
+    def _advice(self, trained_s: float) -> dict[str, int]:
+        """For a line of statistics, where the data is the bottleneck: the setting that helps. It is logged once."""
+        shard, data = self._setup.shard, self._settings.data
+        took_s, wait_s, drawn = trained_s - self._began[0], shard.wait_s - self._began[1], shard.drawn - self._began[2]
+        workers = advised_workers(wait_s, took_s, drawn / data.batch_size, data.num_workers or 0)
+        if workers is None:
+            return {}
+        if not self._has_advised:
+            self._has_advised = True
+            share = f"{wait_s / took_s:.0%} of the training time is waiting for batches"
+            self._log(f"warning: the data is the bottleneck: {share}; set data.num_workers to {workers}")
+        return {"advised_num_workers": workers}
 
     def _tell_node(self) -> None:
         """Show the newest records at this worker's node."""
@@ -293,8 +316,3 @@ class Monitor:
             self._log(f"cannot save an image in {path.parent}: {error.strerror or error}; continuing without it")
             return False
         return True
-
-
-def _seconds(trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
-    """The seconds since the start, by their names in a line of statistics."""
-    return {"step_s": trained_s} | {name: stats[name] for name in SPENT}

@@ -14,22 +14,23 @@ from typing import Any
 
 import numpy as np
 import torch
+from PIL import Image
 from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
 from degan.data import history
-from degan.data.base import Content, Indices, Source, sha256_of
+from degan.data.base import Content, Indices, Source, scaled, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
 from degan.data.custom.given import TESTS, check_column, datasets_of, numbers_of_parts, parted
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.sample import EIGHT_BITS, FREE, Sample, common, in_words, read
+from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, Sample, common, in_words, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.history import Entry, History
 from degan.data.names import shown
-from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE, Ranges, Scale
+from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE, Ranges, Scale, pixels_of
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
@@ -361,20 +362,34 @@ class OwnSource(Source):
         self.numbers = part.items.numbers
 
     def take(self, indices: Indices) -> torch.Tensor:
-        samples = [self._take(int(self._items.numbers[index])) for index in indices]
+        samples = [self._read(index).tensor(self.sample_shape, self._scales) for index in indices]
         return torch.stack(samples) if samples else torch.empty(0, *self.sample_shape)
+
+    def compact(self, indices: Indices) -> torch.Tensor:
+        samples = [self._compact(self._read(index)) for index in indices]
+        if len({one.dtype for one in samples}) > 1:
+            samples = [scaled(one) if one.dtype == torch.uint8 else one for one in samples]
+        return torch.stack(samples)
+
+    def _compact(self, sample: Sample) -> torch.Tensor:
+        if isinstance(sample.values, Image.Image):
+            return torch.from_numpy(np.array(pixels_of(sample.values, self.sample_shape[0], self._scales)))
+        if sample.kind == BYTES:
+            return torch.from_numpy(np.array(np.broadcast_to(sample.values, self.sample_shape)))
+        return sample.tensor(self.sample_shape, self._scales)
 
     def content(self) -> Content:
         return [self._digest, repr(sorted(self._scales.items())).encode() if self._scales else b""]
 
-    def _take(self, number: int) -> torch.Tensor:
+    def _read(self, index: int) -> Sample:
         """One sample. Raises DataError: it is no longer of the shape and of the kinds that were there at the start."""
+        number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
         if _shape(number, sample, self.sample_shape) != self.sample_shape:
             raise _refusal(number, "has colours now, and no sample had any at the start")
         if sample.kind in WIDE and sample.kind not in self._scales:
             raise _refusal(number, f"has {sample.kind} now, and no sample had any at the start")
-        return sample.tensor(self.sample_shape, self._scales)
+        return sample
 
 
 # --- the look at the start ------------------------------------------------------------------------

@@ -1,0 +1,48 @@
+"""The random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
+
+from __future__ import annotations
+
+import gc
+import random
+import sysconfig
+from collections import deque
+from types import FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from degan import HOME
+
+_KINDS = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
+_LIBRARIES = (
+    "<frozen",
+    *(f"{HOME / name}/" for name in ("degan", "peers")),
+    *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+)
+
+
+def reachable(root: object) -> list[Any]:
+    """The generators in an object's attributes, classes and closures, and in the globals of the user's own modules.
+
+    The order follows the references, so it is the same in every process that builds the object in the same way.
+    """
+    found, seen, near, far = [], set[int](), [root], deque[object]()
+    while near or far:
+        # Globals come last: a notebook's depend on the cells that have run.
+        one = near.pop() if near else far.popleft()
+        if id(one) in seen:
+            continue
+        seen.add(id(one))
+        if issubclass(type(one), _KINDS):
+            found.append(one)
+        elif type(one) is FunctionType:
+            near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
+            if not one.__code__.co_filename.startswith(_LIBRARIES):
+                far.append(one.__globals__)
+        elif issubclass(type(one), ModuleType):
+            if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
+                far.append(vars(one))
+        else:
+            near += [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
+    return found

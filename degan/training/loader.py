@@ -1,0 +1,258 @@
+"""The training batches of a worker: read in its own process or by a `DataLoader`, and moved to its device.
+
+What always holds: the shard alone decides which samples a batch has, and its position counts the batches that were
+trained on, not those that were read ahead. With any `data.num_workers`, 0 included, all random generators begin each
+batch at a seed of (seed, worker, number of the batch). So a random augmentation is the same for any number of loader
+workers, and after a resume. Without the setting a dataset draws from the streams that the networks draw from.
+
+Images of 8 bits travel as bytes, from a loader worker and to the device, and become floats there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import multiprocessing.context
+import multiprocessing.queues
+import os
+import signal
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from degan.data.base import Batch, Source, scaled
+from degan.data.generators import reachable
+from degan.data.shard import Shard
+from degan.errors import DataError, UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.training.random_generators import TURN
+from degan.training.transfers import has_streams, to_device
+from degan.utils.die_with_parent import die_with_parent
+from degan.utils.forking import open_anew
+from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
+
+# How long a batch may take, and how often the loader workers are checked meanwhile.
+TIMEOUT_S, POLL_S = 600, 1
+PREFETCH_FACTOR = 2
+IN_THIS_PROCESS = "set data.num_workers to 0"
+
+
+class _Numbered(NamedTuple):
+    number: int
+    batch: Batch
+
+
+class _Failure(NamedTuple):
+    """In the place of a batch that a loader worker could not deliver."""
+
+    cause: str
+
+
+class _Batches(Dataset[Any]):
+    """The batches of a source by their number and indices, each with its own random numbers.
+
+    Args:
+        generators: to be seeded beside the global ones.
+    """
+
+    def __init__(self, source: Source, seed: int, generators: Sequence[Any]):
+        # A worker that is a thread has wrapped the methods, so that they draw from its own stream.
+        self._source, self._seed, self._generators = copy.copy(source), seed, generators
+        for name in [name for name in vars(source) if callable(getattr(type(source), name, None))]:
+            delattr(self._source, name)
+
+    def read(self, number: int, indices: np.ndarray) -> Batch:
+        """As `Source.compact_batch`; afterwards all generators are as they were."""
+        # torch and numpy would make the same numbers of the same seed.
+        of_others, of_libraries, of_torch = (spawn_seed(self._seed, number, kind) for kind in range(3))
+        with (
+            generators_seeded(of_others, self._generators),
+            libraries_seeded(of_libraries),
+            generators_seeded(of_torch, [torch.default_generator]),
+        ):
+            return self._source.compact_batch(indices)
+
+    def __getitem__(self, index: Any) -> _Numbered | _Failure:
+        try:
+            return _Numbered(index[0], self.read(*index))
+        except Exception as error:  # The worker's own process reads the batch again, and reports the error.
+            return _Failure(str(error))
+
+
+class _Queue(multiprocessing.queues.Queue):  # type: ignore[type-arg]
+    """A queue that reports a batch which it cannot send. The usual one drops it, and the reader waits for ever."""
+
+    def _on_queue_feeder_error(self, error: Exception, message: tuple[int, object]) -> None:
+        self.put((message[0], _Failure(f"the batch cannot be sent: {type(error).__name__}: {error}")))
+
+
+class _Forks(multiprocessing.context.ForkContext):
+    """Starts loader workers as forks, which have the dataset without reading it again, and remembers them."""
+
+    def __init__(self) -> None:
+        self.processes: list[multiprocessing.context.ForkProcess] = []
+
+    def Process(self, **options: Any) -> multiprocessing.context.ForkProcess:  # type: ignore[override]
+        self.processes.append(multiprocessing.context.ForkProcess(**options))
+        return self.processes[-1]
+
+    def Queue(self, maxsize: int = 0) -> _Queue:
+        return _Queue(maxsize, ctx=self)
+
+
+class Loader:
+    """See `degan.data.shard.Reader`. Its processes start with the first batch, and again after a jump of the position.
+
+    Args:
+        source: the training part.
+        device: of the networks.
+        generators: those of the process that the dataset may draw from, beside the ones that it holds.
+    """
+
+    def __init__(
+        self, settings: Experiment, worker: int, source: Source, device: torch.device, generators: Sequence[Any] = ()
+    ):
+        self._source, self._device, self._data = source, device, settings.data
+        self._is_compact = device.type != "cpu"
+        # The threads of a process share a custom dataset and the global generators.
+        self._turn = TURN if settings.data.name == "own" else contextlib.nullcontext()
+        self._batches: _Batches | None = None
+        if settings.data.num_workers or settings.data.num_workers == 0 and settings.data.name == "own":
+            with TURN:
+                held = [*reachable(source), *generators] if settings.data.name == "own" else []
+            unique = list({id(one): one for one in held}.values())
+            self._batches = _Batches(source, spawn_seed(settings.seed, "batches", worker), unique)
+        self._forks = _Forks()
+        self._ahead: Iterator[_Numbered | _Failure] | None = None
+        self._next = 0
+        self.wait_s = 0.0
+
+    def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
+        if self._data.num_workers:
+            return self._delivered(self._from_workers(shard, number, indices))
+        with self._turn:
+            began_s = time.perf_counter()
+            if self._batches is not None:
+                batch = self._batches.read(number, indices)
+            else:
+                batch = self._source.compact_batch(indices) if self._is_compact else self._source.batch(indices)
+            self.wait_s += time.perf_counter() - began_s
+        return self._delivered(batch)
+
+    def _delivered(self, batch: Batch) -> Batch:
+        """The batch with float32 samples on the device. The task moves the batch of a raw dataset."""
+        if not self._source.sample_shape:
+            return batch
+        samples = to_device(batch.samples, self._device)
+        return Batch(scaled(samples) if samples.dtype == torch.uint8 else samples, batch.labels)
+
+    def _from_workers(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
+        """Raises DataError: the batch cannot be read, or a loader worker has ended."""
+        is_first = self._ahead is None or number != self._next
+        if self._ahead is None or is_first:
+            self.close()
+            self._ahead = self._start(shard, number)
+
+        began_s = time.perf_counter()
+        found = self._await(began_s + TIMEOUT_S)
+        # More workers would not bring the first batch sooner.
+        self.wait_s += 0.0 if is_first else time.perf_counter() - began_s
+        self._next = number + 1
+
+        if isinstance(found, _Failure):
+            self.close()
+            assert self._batches is not None, "loader workers read them"
+            with TURN:
+                self._batches.read(number, indices)
+            cause = found.cause.partition("\n")[0]
+            raise DataError(f"data.num_workers: only in a loader worker, {cause}; {IN_THIS_PROCESS}")
+        if found.number != number:
+            raise DataError(f"data.num_workers: a batch was lost on its way from a loader worker; {IN_THIS_PROCESS}")
+        return found.batch
+
+    def _await(self, deadline_s: float) -> _Numbered | _Failure:
+        """The next result of the loader workers. Raises DataError: one of them has ended, or the time is over."""
+        assert self._ahead is not None, "they have been started"
+        while True:
+            began_s = time.perf_counter()
+            try:
+                return next(self._ahead)
+            except (RuntimeError, OSError, EOFError) as error:
+                # torch looks at its processes only when its own timeout is over, and has no error type for that.
+                now_s, cause = time.perf_counter(), str(error).partition("\n")[0]
+                is_poll = isinstance(error, RuntimeError) and now_s - began_s > 0.9 * POLL_S
+            if ended := self._ended(0 if is_poll else 0.1):
+                raise DataError(f"data.num_workers: a loader worker has ended {ended}; if memory is short, lower it")
+            if not is_poll or now_s > deadline_s:
+                cause = f"nothing within {TIMEOUT_S} s" if is_poll else cause
+                raise DataError(f"data.num_workers: the loader workers give no batch ({cause}); {IN_THIS_PROCESS}")
+
+    def _start(self, shard: Shard, number: int) -> Iterator[_Numbered | _Failure]:
+        assert self._batches is not None and self._data.num_workers, "there are loader workers"
+        parent = os.getpid()
+        # The fork must not fall into another thread's use of the dataset.
+        with TURN, _sigchld_restored(), warnings.catch_warnings():
+            # Of more workers than cores, which is right for slow storage, and of forking beside threads.
+            warnings.simplefilter("ignore")
+            loader = DataLoader(
+                self._batches,
+                batch_size=None,
+                sampler=shard.batches_from(number),
+                num_workers=self._data.num_workers,
+                collate_fn=lambda batch: batch,
+                pin_memory=has_streams(self._device),
+                timeout=POLL_S,
+                worker_init_fn=lambda _: _begin_worker(parent),
+                multiprocessing_context=self._forks,
+                # Else it draws a seed from the stream of the dropout masks.
+                generator=torch.Generator(),
+                prefetch_factor=self._data.prefetch_factor or PREFETCH_FACTOR,
+            )
+            try:
+                return iter(loader)
+            except (OSError, AssertionError) as error:
+                raise UsageError(f"data.num_workers: cannot start loader workers ({error}); lower it") from None
+
+    def _ended(self, wait_s: float) -> str:
+        """How a loader worker has ended; "" where all live. A process closes its connections a moment before."""
+        for process in self._forks.processes:
+            process.join(wait_s)
+            if (code := process.exitcode) is not None:
+                return f"by {signal.Signals(-code).name}" if code < 0 else f"with the code {code}"
+        return ""
+
+    def close(self) -> None:
+        processes, self._forks = self._forks.processes, _Forks()
+        # The iterator asks its workers to end as it is dropped.
+        self._ahead = None
+        for process in processes:
+            if process.is_alive():
+                process.kill()
+                process.join()
+
+
+def _begin_worker(parent: int) -> None:
+    """In a loader worker. A terminal or a scheduler signals all processes, and the step needs its batches to end."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    if sys.platform == "linux":
+        die_with_parent(parent)
+    open_anew()
+
+
+@contextlib.contextmanager
+def _sigchld_restored() -> Iterator[None]:
+    """Remove the handler with which torch raises the end of a loader worker in whichever line is running."""
+    before = signal.getsignal(signal.SIGCHLD)
+    try:
+        yield
+    finally:
+        if before is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGCHLD, before)
