@@ -277,7 +277,7 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
 def _kept_data(data: Mapping[str, Any]) -> tuple[str, ...]:
     """The data settings that also hold for the user's dataset; a root and patients may be those of another one."""
     of_own = ("root", "group_by") if data.get("name", "own") == "own" else ()
-    return "split", "batch_size", "validation", *of_own
+    return "split", "batch_size", "num_workers", "prefetch_factor", "validation", *of_own
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:

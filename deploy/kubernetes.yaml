@@ -21,6 +21,8 @@ stringData:
       download: true
       split: {kind: iid}
       batch_size: 32
+      num_workers: null
+      prefetch_factor: null
       classes: []
       channels: null
       size: null

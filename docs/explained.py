@@ -82,6 +82,12 @@ EXPLANATIONS: dict[str, str] = {
     ),
     "data.download": "Download the dataset once, before the workers start, if it is missing.",
     "data.batch_size": "Batch size per worker. A smaller shard repeats its samples to fill one.",
+    "data.num_workers": (
+        "Processes of each worker that read training batches ahead, as in a `DataLoader`; 0 for none. Every value "
+        "gives the same batches and random augmentations, also after a resume. Without a value the worker reads, and "
+        "a dataset draws from the worker's own random streams."
+    ),
+    "data.prefetch_factor": "Batches that each of these processes reads ahead. Without a value: 2.",
     "data.classes": "The classes of all sites, in label order. A site holds any subset. Empty: inferred.",
     "data.plane": "NIfTI volumes are cut in this [plane](medical.md#orientation); slices of others are left out.",
     "data.extra_images": "Other [types of medical images](medical.md#which-images-are-samples) to train on as well.",

@@ -31,7 +31,7 @@ MOST_BYTES = 2 * yaml_text.MAX_BYTES
 # Settings that may differ from worker to worker; all the others must agree (see `agreed`).
 PRIVATE = (
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
-    *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images")),
+    *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images", "num_workers", "prefetch_factor")),
     *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder", "security.inputs"),
     *("script.ranks", "script.sets_steps"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),

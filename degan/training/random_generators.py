@@ -20,6 +20,8 @@ import torch
 
 # The lock belongs to the process, as the generator does.
 _LOCK = threading.RLock()
+# For others who draw from the global generators.
+TURN = _LOCK
 
 
 CPU = torch.device("cpu")

@@ -5,7 +5,12 @@ The system ends a process that has none left, without a word.
 
 from __future__ import annotations
 
+import math
+import mmap
+from collections.abc import Sequence
 from pathlib import Path
+
+import numpy as np
 
 from degan.errors import UsageError
 
@@ -29,6 +34,12 @@ def free_bytes() -> int | None:
     except (OSError, ValueError, IndexError):
         pass
     return min(bounds, default=None)
+
+
+def shared_bytes(shape: Sequence[int]) -> np.ndarray:
+    """Zeros, uint8, that this process and its later forks have in common. A page takes memory once it is used."""
+    size = math.prod(shape)
+    return np.frombuffer(mmap.mmap(-1, max(1, size)), np.uint8, size).reshape(shape)
 
 
 def check(needed_bytes: int, what: str, fix: str) -> None:

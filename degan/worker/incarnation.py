@@ -118,7 +118,8 @@ class Incarnation:
 
         # Before the pid is written: a process that reads the pid may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
-        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup):
+        reading = contextlib.closing(setup.shard)
+        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
             mode, progress = None, Progress(self.console, settings)
             try:
                 mode = dispatch.build(self._context(setup, progress))

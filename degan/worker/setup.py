@@ -45,6 +45,7 @@ from degan.training import build, class_weights, initial_weights, keep_local
 from degan.training.device import pick_device
 from degan.training.flat import count
 from degan.training.learner import Learner
+from degan.training.loader import Loader
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import OwnGenerator, seeded
 from degan.training.schedule import share
@@ -188,6 +189,7 @@ class Setup:
             generators = None
         else:
             seed_libraries(seed, generators)
+        shard.reader = Loader(settings, worker, source, device, generators or ())
 
         counts = class_counts(source.labels, parts, len(source.classes)).tolist()
         if isinstance(settings.data.split, Own):

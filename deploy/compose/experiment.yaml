@@ -11,6 +11,8 @@ data:
   download: true
   split: {kind: iid}
   batch_size: 32
+  num_workers: null
+  prefetch_factor: null
   classes: []
   channels: null
   size: null

@@ -48,7 +48,7 @@ class Clock:
 
 class StandInShard:
     def __init__(self):
-        self.drawn = 0
+        self.drawn, self.wait_s = 0, 0.0
 
     def next_batch(self) -> Batch:
         self.drawn += 8

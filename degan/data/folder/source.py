@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from degan.data import history, npz
-from degan.data.base import Content, Indices, Source, sha256_of, to_floats
+from degan.data.base import Content, Indices, Source, scaled, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
@@ -283,21 +283,24 @@ class FolderSource(Source):
         # A page of an empty array takes no memory until an image is written there.
         shape = len(pictures), *self.sample_shape
         free = memory.free_bytes()
-        self._pixels = np.empty(shape, dtype=np.uint8) if free is None or math.prod(shape) <= free / 2 else None
-        self._is_decoded = np.zeros(len(pictures), dtype=bool)
+        self._pixels = memory.shared_bytes(shape) if free is None or math.prod(shape) <= free / 2 else None
+        self._is_decoded = memory.shared_bytes([len(pictures)]).view(bool)
 
     def take(self, indices: Indices) -> torch.Tensor:
+        return scaled(self.compact(indices))
+
+    def compact(self, indices: Indices) -> torch.Tensor:
         chosen = np.asarray(indices, dtype=np.int64)
         if self._pixels is None:
             pixels = [self._decode([index])[0] for index in chosen]
-            return to_floats(np.array(pixels, dtype=np.uint8).reshape(-1, *self.sample_shape))
+            return torch.from_numpy(np.array(pixels, dtype=np.uint8).reshape(-1, *self.sample_shape))
         for index in np.unique(chosen[~self._is_decoded[chosen]]):
             if not self._is_decoded[index]:
                 # A volume is read as a whole, so all its slices are kept.
                 together = self._of_same_file(int(index) % len(self))
                 self._pixels[together] = self._decode(together)
                 self._is_decoded[together] = True
-        return to_floats(self._pixels[chosen])
+        return torch.from_numpy(self._pixels[chosen])
 
     def content(self) -> Content:
         return [repr(sorted(self._common.scales.items())).encode(), self._content]

@@ -52,6 +52,7 @@ def _statistics(run: Run) -> Iterator[Figure | None]:
 
     yield of("Time per step", "step_s", seconds)
     yield of("Waiting per step", "wait_s", seconds)
+    yield of("Waiting for data per step", "data_s", seconds)
     yield of("Sent so far", "sent_bytes", octets, smooth=False)
     yield of("Received so far", "received_bytes", octets, smooth=False)
     # A round of a leader is not late but void.

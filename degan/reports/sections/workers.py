@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table
 from degan.reports.text import DASH, count, octets, or_dash, percent, pretty, short, word
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import facts, metrics, records
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Worker
 
@@ -51,7 +51,21 @@ def section(run: Run) -> list[Block]:
         "`degan collect` joins the folders of all hosts."
     )
     table = Table(["worker", *(title for title, _ in columns)], rows)
-    return [Heading("Workers"), table, fragment if run.absent else None, " ".join(_notes(run, names))]
+    return [Heading("Workers"), table, fragment if run.absent else None, _bottleneck(run), " ".join(_notes(run, names))]
+
+
+def _bottleneck(run: Run) -> str | None:
+    """Which workers wait for their data, and what to set."""
+    advised = {one.number: records.number(one.line.get("advised_num_workers")) for one in run.workers.values()}
+    if not (slow := {number: workers for number, workers in advised.items() if workers}):
+        return None
+    slowest = max(slow, key=lambda number: slow[number])
+    share = or_dash(facts.waiting_share(run.workers[slowest], "data_s"), percent)
+    where = f"worker {slowest}" + (f" and {len(slow) - 1} more" if len(slow) > 1 else "")
+    return (
+        f"The data is the bottleneck at {where}: {share} of the training time was waiting for batches. "
+        f"Set `data.num_workers` to {count(slow[slowest])}."
+    )
 
 
 def _columns(run: Run, names: list[str]) -> Iterator[Column]:

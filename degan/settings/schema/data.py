@@ -117,6 +117,8 @@ class Data(Settings, frozen=True):
     download: bool = False
     split: Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own = Iid()
     batch_size: Positive = 32
+    num_workers: Annotated[int, msgspec.Meta(ge=0, le=256)] | None = None
+    prefetch_factor: Annotated[int, msgspec.Meta(ge=1, le=256)] | None = None
     classes: tuple[Text | int, ...] = ()
     channels: Literal[1, 3] | None = None
     size: Annotated[int, msgspec.Meta(ge=4, le=1024)] | None = None
@@ -196,6 +198,8 @@ class Data(Settings, frozen=True):
             SettingsError: names the key.
         """
         self._check_declaration()
+        if self.prefetch_factor and not self.num_workers:
+            raise SettingsError("data.prefetch_factor: only loader workers read ahead; set data.num_workers too")
         if isinstance(self.root, tuple) and not isinstance(self.split, Own):
             raise SettingsError("data.root: a list gives each worker its own data; set data.split.kind: own")
         if isinstance(self.root, tuple) and len(self.root) != workers:

@@ -273,11 +273,11 @@ def rate(worker: Worker, recent: int | None = None) -> float | None:
     return (last["step"] - first["step"]) / took_s if took_s > 0 else None
 
 
-def waiting_share(worker: Worker) -> float | None:
-    """The share of a step's time that was waiting, over the whole run."""
+def waiting_share(worker: Worker, key: str = "wait_s") -> float | None:
+    """The share of a step's time that was waiting, over the whole run: for peers, or with `data_s` for batches."""
     sums = worker.sums()
     took_s = sums.get("step_s", Sum()).total
-    return sums["wait_s"].total / took_s if "wait_s" in sums and took_s > 0 else None
+    return sums[key].total / took_s if key in sums and took_s > 0 else None
 
 
 def lags(worker: Worker) -> dict[int, float]:

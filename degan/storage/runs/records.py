@@ -39,7 +39,7 @@ COUNTERS = (
 # Counts of things that should not happen; each line at which one has grown is an event.
 FAULTS = ("dropped", "offences", "alone_steps")
 # Values of a single line whose sums are asked for, beside those of each peer in `behind`.
-SUMMED = ("step_s", "wait_s")
+SUMMED = ("step_s", "wait_s", "data_s")
 
 
 class Sample(NamedTuple):

@@ -89,6 +89,8 @@ TABLE = {
     "data.download": switch(False),
     "data.validation": Row(0.0, (0.0, 0.1, 0.5), (-0.1, 0.6, None, "x")),
     "data.batch_size": whole(32, 1),
+    "data.num_workers": Row(None, (None, 0, 256), (-1, 257, 1.5)),
+    "data.prefetch_factor": Row(None, (None, 1, 256), (0, 257, 1.5)),
     "data.classes": Row((), (["a", "b"], [0, 1], []), ("a", ["a", "a"], [1, "1"], [""], [True], None)),
     "data.channels": Row(None, (None, 1, 3), (0, 2, "1", True)),
     "data.plane": Row(None, (None, "axial", "coronal", "sagittal"), ("oblique", 1)),

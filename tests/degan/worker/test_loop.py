@@ -34,6 +34,7 @@ WAITED = {3: (0.5, 0.25), 6: (4.25, 0.625), 9: (3.0, 1.0), 10: (5.5, 1.25)}
 def stats_by_hand(*steps: int) -> list[dict]:
     return [
         {**line, "staleness_max": 3, "wait_s": WAITED[line["step"]][0], "exchange_s": WAITED[line["step"]][1]}
+        | {"data_s": 0.0}
         for line in STATS
         if line["step"] in steps
     ]
