@@ -3,6 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 ALONE, JUDGE = "degan/runtime/alone_training.py", "degan/runtime/baseline.py"
+COMPARISON, PERSONAL = "degan/metrics/comparison.py", "degan/runtime/personal.py"
 UTILITY, TABLE = "degan/metrics/utility_evaluator.py", "degan/reports/study_table.py"
 
 T = "tests/degan/test_evidence.py::test_"
@@ -16,8 +17,30 @@ TUNING = f"{T}the_arena_tunes_on_validation_data_and_reports_the_test_data"
 MOVED = f"{T}a_resume_refuses_images_that_have_changed_sets"
 PATIENTS = f"{T}the_membership_test_counts_each_patient_once"
 LEFT_OUT = f"{T}a_case_without_a_value_with_either_model_is_left_out_of_both_means"
+P = "tests/degan/runtime/test_personal.py::test_"
 
 MUTANTS = (
+    Mutant(
+        "the personal model is chosen on the test part",
+        JUDGE,
+        "self.shard, evaluator.valid) if",
+        "self.shard, evaluator.test) if",
+        f"{P}the_personal_model_is_the_candidate_that_fits_the_validation_data",
+    ),
+    Mutant(
+        "any lead replaces the lone model",
+        PERSONAL,
+        "LEAD = 0.5",
+        "LEAD = 0.0",
+        f"{P}a_small_lead_does_not_replace_the_lone_model",
+    ),
+    Mutant(
+        "a personal model outlives further training",
+        "degan/storage/artifacts/saved.py",
+        " or not own_models.is_current(home, own)",
+        "",
+        f"{P}a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host",
+    ),
     Mutant(
         "the baseline ignores init_from",
         ALONE,
@@ -30,8 +53,8 @@ MUTANTS = (
     Mutant(
         "the baseline is taken at its best on the test data",
         ALONE,
-        "self._learner.measure(self._evaluator.validate)",
-        "self._learner.measure(self._evaluator.evaluate)[0]",
+        "due, evaluator.validate, progress",
+        "due, lambda model: evaluator.evaluate(model)[0], progress",
         DIRECTION,
     ),
     Mutant(
@@ -58,7 +81,7 @@ MUTANTS = (
         "if took_part and not",
         ABSENT,
     ),
-    Mutant("the verdict forgets that lower is better", JUDGE, "            better=kind.better,\n", "", DIRECTION),
+    Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),
     Mutant(
         "the best round is always the highest",
         "degan/worker/best_round.py",
@@ -75,14 +98,14 @@ MUTANTS = (
     ),
     Mutant(
         "the interval of a mean counts images",
-        JUDGE,
-        "second.values[None], patients)",
-        "second.values[None])",
+        COMPARISON,
+        "of_means(first.values[None], second.values[None], patients)",
+        "of_means(first.values[None], second.values[None])",
         f"{T}the_interval_of_a_mean_is_the_t_interval_of_the_patients",
     ),
     Mutant(
         "the bootstrap resamples images",
-        JUDGE,
+        COMPARISON,
         "_whole(second), patients,",
         "_whole(second), np.arange(len(patients)),",
         f"{T}the_interval_of_any_other_metric_is_a_paired_bootstrap_of_the_patients",
@@ -110,15 +133,15 @@ MUTANTS = (
     ),
     Mutant(
         "a case is left out of one side's mean only",
-        JUDGE,
+        COMPARISON,
         "~np.isnan(first.values + second.values)",
         "~np.isnan(first.values)",
         LEFT_OUT,
     ),
     Mutant(
         "the verdict does not count the cases that it leaves out",
-        JUDGE,
-        "            left_out=len(alone.cases) - len(patients),\n",
+        COMPARISON,
+        "        left_out=cases - len(patients),\n",
         "",
         LEFT_OUT,
     ),
@@ -132,8 +155,8 @@ MUTANTS = (
     Mutant(
         "across sites, the lone and the joint model are swapped",
         JUDGE,
-        "for model in (lone, network) if",
-        "for model in (network, lone) if",
+        "for rows in pair]",
+        "for rows in pair[::-1]]",
         AT_SITES,
     ),
     Mutant(
