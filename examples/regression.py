@@ -9,17 +9,17 @@ from torch import nn
 import degan
 
 TABLE, TARGET = Path("diabetes.csv"), "progression"
-FEATURES = {"age": (50, 15), "sex": (1.5, 0.5), "bmi": (25, 5), "bp": (95, 15), "s3": (50, 15), "s5": (4.5, 0.5)}
+FEATURES = ["age", "sex", "bmi", "bp", "s3", "s5"]
 
 
-def dataset():  # All sites scale by the same (centre, spread); their own statistics would hide how they differ.
+def dataset():
     rows = list(csv.DictReader(TABLE.read_text(encoding="utf-8-sig").splitlines()))
-    inputs = [[(float(row[name]) - centre) / spread for name, (centre, spread) in FEATURES.items()] for row in rows]
+    inputs = [[row[name] for name in FEATURES] for row in rows]
     return np.float32(inputs), np.float32([[row[TARGET]] for row in rows])
 
 
-def model():
-    return nn.Sequential(nn.Linear(len(FEATURES), 64), nn.ReLU(), nn.Linear(64, 1))
+def model():  # Standardise has the mean and deviation of all sites; each site's own would hide how they differ.
+    return nn.Sequential(degan.Standardise(len(FEATURES)), nn.Linear(len(FEATURES), 64), nn.ReLU(), nn.Linear(64, 1))
 
 
 def metrics(outputs, targets):

@@ -7,6 +7,7 @@ default that a person changes by taking the `#` away; a line that begins with `#
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +22,7 @@ import degan.settings
 from degan.cli.examples import FILES
 from degan.errors import UsageError
 from degan.settings import Experiment, algorithms, yaml_text
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION
 from degan.settings.schema.base import Name
 from degan.settings.schema.data import OF_FILES, POINTS
 from degan.storage.runs.folder import SETTINGS
@@ -34,13 +36,14 @@ from launch.options import Unchosen, hosts_in
 ALGORITHM = "algorithm.py"
 # A comment begins at this column, or after the setting.
 COLUMN = 44
+BUILT_IN = ("digits", *POINTS)
 OF_FOLDERS = ("classes", "channels", "window", *OF_FILES, "label_map")
 TEXTS = {
     "seed": "the random seed",
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda or cuda:1; auto uses a GPU if there is one",
     "root": "the folder with the data on this host",
-    "validation": "the share of the patients on which the best checkpoint is chosen",
+    "validation": "the share of the patients on which the best and the personal model are chosen",
     "download": "download the dataset once if it is missing",
     "split": "how the data is split between the workers",
     "batch_size": "batch size per worker",
@@ -69,6 +72,9 @@ TEXTS = {
     "own_classes": "each worker judges only the classes that it holds, and keeps its discriminator",
     "batches": "generated batches per round; in cellular, batches per generation",
     "baseline": "at the end each worker compares training alone with training together",
+    "personal": "at the end each worker chooses its own model on its validation data; it never leaves",
+    "shrinkage": "how far the covariance of the features is moved towards the identity",
+    "fine_tune": "train the whole network on from the discriminant; raise run.steps too",
     "loss": "the adversarial loss",
     "parts": "number of slices of the model; each step sends one; auto tunes it",
     "slack": "how many steps a worker may be ahead of the slowest; 0 is synchronous, null is no bound",
@@ -117,6 +123,8 @@ def run(
     is_algorithm: bool,
     log: Log,
     overrides: Sequence[str] = (),
+    classify: bool = False,
+    minutes: float | None = None,
 ) -> int:
     """Write the file, and print the next commands.
 
@@ -126,6 +134,8 @@ def run(
         hosts: a host, or host:port, for each worker, with commas between them.
         is_algorithm: write the example of own algorithms instead.
         overrides: settings of the data, as `data.key=value`.
+        classify: write a classifier instead of a GAN.
+        minutes: how long the run may take; None for a first run of at most about ten minutes.
 
     Returns:
         The exit code: 0.
@@ -137,11 +147,20 @@ def run(
         return write_algorithm(log)
     name = _name() if name is None else name
     peers: int | list[str] = [_url(host) for host in hosts_in(hosts)] or workers
+    if minutes is not None and not 0 < minutes < math.inf:
+        raise UsageError(f"--minutes {minutes:g}: expected a number above 0, such as 60")
+    if classify and data == "movielens":
+        raise UsageError("--classify: movielens has ratings, for which the file has a recommender; leave it out")
+    if classify and root is not None and isinstance(data, Unchosen):
+        data = "folder"
+    if classify and data not in POINTS and isinstance(mode, Unchosen):
+        mode = "federated"
+    data = str(data)
     if data == "folder" and root is None:
         raise UsageError("--data folder: give --root DIR too, the folder with the images")
     given = _data_settings(overrides)
-    text = experiment_text(name, data, root, mode, peers, {"data": given})
-    degan.settings.build(degan.settings.parse(text))
+    text = experiment_text(name, data, root, mode, peers, {"data": given}, classify)
+    settings = degan.settings.build(degan.settings.parse(text))
 
     path = Path(SETTINGS)
     is_here = root is not None and expand(root, "--root").exists()
@@ -150,16 +169,25 @@ def run(
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
         may_mix = isinstance(mode, Unchosen) and (len(peers) if isinstance(peers, list) else peers) > 1
         of_site = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **given}
-        mode, blocks, lines, proposed = _recipe(of_site, 1 if hosts else workers, mode, may_mix, log)
+        mode, blocks, lines, proposed = _recipe(
+            of_site, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
+        )
         if proposed and hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
         elif proposed:
             log.warn(f"warning: {path} has the guesses as settings; check data.{', data.'.join(proposed)}")
             given |= proposed
         blocks["data"] |= given
-        text = "".join(f"# {line}\n" for line in lines) + experiment_text(name, data, root, mode, peers, blocks)
-    elif root is not None and not is_here and not hosts and not path.exists():
-        log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
+        text = "".join(f"# {line}\n" for line in lines) + experiment_text(
+            name, data, root, mode, peers, blocks, classify
+        )
+    elif (data in BUILT_IN or is_here and not settings.data.download) and not path.exists():
+        length = _length(text, 1 if hosts else workers, minutes, log)
+        text = experiment_text(name, data, root, mode, peers, {"data": given, "run": length}, classify)
+    elif not path.exists():
+        if root is not None and not is_here and not hosts:
+            log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
+        _say_untimed("its data is not here", minutes, log)
     _write(path, text)
     log.show(f"{path}: the experiment {name}, with its settings explained")
     if hosts:
@@ -183,17 +211,39 @@ def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
     return given
 
 
+def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
+    """The settings of `run` that fit the minutes on this machine; says how long they take."""
+    command = [sys.executable, "-m", "degan.worker.duration", text, str(workers), json.dumps(minutes)]
+    done = processes.run(command, environment=processes.environment_for_degan())
+    if done.code:
+        _say_untimed(str(processes.failure("the timing", done.code, done.errors.splitlines())), minutes, log)
+        return {}
+    plan = json.loads(done.output)
+    log.show(plan["line"])
+    return dict(plan["run"])
+
+
+def _say_untimed(why: str, minutes: float | None, log: Log) -> None:
+    """Raises UsageError: the user has asked for a length."""
+    if minutes is not None:
+        raise UsageError(f"--minutes: the run cannot be timed ({why}); leave it out, and set run.steps in the file")
+    log.show(f"the run cannot be timed ({why}); once it trains, it shows the time left")
+
+
 def _recipe(
-    data: dict[str, Any], workers: int, mode: str, may_mix: bool, log: Log
+    data: dict[str, Any], workers: int, mode: str, wishes: Sequence[Any], log: Log
 ) -> tuple[str, dict[str, Any], list[str], dict[str, Any]]:
     """The mode and the blocks that fit the images and this machine, what to expect, and the guessed data settings.
+
+    Args:
+        wishes: the further arguments of `degan.worker.recipe.recipe`.
 
     Raises:
         UsageError: the line with which a run on these images would stop.
     """
     log.show(f"inspecting the images in {data['root']}, and this machine")
     # It loads torch, and tries the networks on this machine.
-    words = [yaml_text.dump(data), str(workers), mode, json.dumps(may_mix)]
+    words = [yaml_text.dump(data), str(workers), mode, *map(json.dumps, wishes)]
     command = [sys.executable, "-m", "degan.worker.recipe", *words]
     done = processes.run(command, environment=processes.environment_for_degan())
     if done.code:
@@ -243,12 +293,19 @@ def _url(host: str) -> str:
 
 
 def experiment_text(
-    name: str, data: str, root: str | None, mode: str, peers: int | list[str], recipe: Mapping[str, Any] | None = None
+    name: str,
+    data: str,
+    root: str | None,
+    mode: str,
+    peers: int | list[str],
+    recipe: Mapping[str, Any] | None = None,
+    classify: bool = False,
 ) -> str:
     """The text of a commented experiment file.
 
     Args:
         recipe: blocks of settings in the place of the usual ones.
+        classify: a classifier instead of a GAN; for images the pretrained one.
 
     Raises:
         SettingsError: there is no such mode.
@@ -259,24 +316,36 @@ def experiment_text(
     modes = {str(struct.tag): struct for struct in _structs(blocks["mode"])}
     block, model = "model", "mlp" if data in POINTS else "dcgan"
     comment = [
-        "# The networks of a GAN. For a classifier, remove `model` and the GAN settings, and write for example",
+        "# The networks of a GAN. `python -m launch new --classify` writes a classifier; or, without the GAN settings:",
         "#   classifier: {name: gn_lenet, image_size: 32}",
     ]
     training = ["conditional", "class_statistics", "keep_local", "init_from", "loss", "regularisation", "optimiser"]
     if data == "movielens":
         block, model = "classifier", "matrix_factorisation"
         comment, training = ["# The recommender, which learns the ratings."], ["keep_local", "optimiser"]
+    elif classify:
+        block, model = "classifier", "mlp" if data in POINTS else "pretrained"
+        comment, training = ["# The classifier; see docs/classifiers.md."], ["keep_local", "optimiser"]
     models = {str(struct.tag): struct for struct in _structs(blocks[block])}
     split = "own" if isinstance(peers, list) and data == "folder" else "iid"
     given_data = {"name": data, **({} if root is None else {"root": root}), "batch_size": 32, "split": {"kind": split}}
     # scikit-learn's digits are few and small.
-    given_model = {"width": 12} if data == "digits" else {}
-    given_run = {"steps": 2000, "evaluate_samples": 1000}
-    given_data |= {"validation": 0.1} | (recipe or {}).get("data", {})
-    if recipe and "model" in recipe:
-        given_model, given_run = recipe["model"], recipe["run"]
+    given_model = {"width": 12} if data == "digits" and block == "model" else {}
+    given_run: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
+    recipe, of_mode = dict(recipe or {}), None
+    if block == "classifier":
+        given_model, given_run = recipe.get("classifier", {}), {"steps": 2000, "personal": True}
+    if model == "pretrained":
+        given_run["steps"], of_mode = 1, ("fraction", "local_steps")
+        recipe = {"connect_timeout_s": CONNECT_TIMEOUT_S, "optimiser": {"lr": FINE_TUNING_LR}} | recipe
+        recipe["mode"] = {"fraction": 1.0} if mode == "federated" else {}
+    given_data |= {"validation": VALIDATION if block == "classifier" else 0.1} | recipe.get("data", {})
+    if "model" in recipe:
+        given_model, given_run = recipe["model"], {}
         model = recipe["model"]["name"]
-    given_run = given_run | (recipe or {}).get("run", {})
+    given_run |= recipe.get("run", {})
+    # A GAN has no personal model, and a task no further metrics.
+    of_run = {*given_run, *(TEXTS.keys() - {"personal" if block == "model" else "metrics"})}
     of_data = ["root", "download", *(OF_FOLDERS if data == "folder" else ())]
     return "\n".join(
         [
@@ -288,7 +357,7 @@ def experiment_text(
             "# The workers: a number, for `python -m launch local`; on hosts, each worker's Redis URL, in order:",
             "#   peers: ['redis://host0:6379', 'redis://:PASSWORD@host1:6379']",
             "# `python -m degan.worker N` is worker N. In a password write %23 for #, %2F for /, %40 for @.",
-            *_lines(top, {"peers": peers}, ("peers", "connect_timeout_s", "device")),
+            *_lines(top, recipe | {"peers": peers}, ("peers", "connect_timeout_s", "device")),
             "",
             "# The data. `folder` reads images, DICOM or NIfTI from ROOT, ROOT/CLASS, or ROOT/train/CLASS and",
             "# ROOT/test/CLASS. The split `own` is for hosts that each hold their own data. Every other split",
@@ -300,16 +369,16 @@ def experiment_text(
             f"{block}:",
             f"  {f'name: {model}'.ljust(COLUMN - 2)}  # {_listed(models)}",
             *_lines(models[model], given_model, indent=2),
-            *_lines(top, recipe or {}, training),
+            *_lines(top, recipe, training),
             "",
             "# The algorithm by which the workers train together; docs/modes has a page for each.",
             "mode:",
             f"  {f'name: {mode}'.ljust(COLUMN - 2)}  # {_listed(modes)}",
-            *_lines(modes[mode], (recipe or {}).get("mode", {}), indent=2),
+            *_lines(modes[mode], recipe.get("mode", {}), of_mode, indent=2),
             "",
             "# The length of the run. An interval of 0 means never.",
             "run:",
-            *_lines(_structs(blocks["run"])[0], given_run, indent=2),
+            *_lines(_structs(blocks["run"])[0], given_run, list(of_run), indent=2),
             "",
             "# The connections.",
             *_lines(top, {}, ("bus", "security")),

@@ -2,7 +2,6 @@
 # Give the folder with train/CLASS/*.jpg and test/CLASS/*.jpg: --set data.root=DIR. See docs/classifiers.md.
 name: blood-classifier
 peers: 4
-connect_timeout_s: 600
 data:
   name: folder
   root: ~/data/blood-cells

@@ -6,6 +6,10 @@ from typing import Any
 
 # The usual rate destroys the pretrained features in a few steps.
 FINE_TUNING_LR = 1e-5
+# A worker meets the others only when it has its features.
+CONNECT_TIMEOUT_S = 600
+# The share of the data on which `degan new` lets a task choose its personal model.
+VALIDATION = 0.2
 
 
 def filled(data: dict[str, Any]) -> dict[str, Any]:
@@ -21,4 +25,8 @@ def filled(data: dict[str, Any]) -> dict[str, Any]:
         if isinstance(mode, dict) and mode.get("name", "federated") == "federated":
             defaults["mode"] = {"name": "federated", "fraction": 1.0}
     blocks = {key: data.get(key, {}) for key in defaults}
-    return data | {key: defaults[key] | block for key, block in blocks.items() if isinstance(block, dict)}
+    return (
+        {"connect_timeout_s": CONNECT_TIMEOUT_S}
+        | data
+        | {key: defaults[key] | block for key, block in blocks.items() if isinstance(block, dict)}
+    )

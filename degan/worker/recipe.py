@@ -1,39 +1,38 @@
-"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX`: the settings that fit the images and the machine, as JSON.
+"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY`: the settings that fit, as JSON.
 
 `launch new` calls it, because the launcher loads no torch. Photos with classes get the recipe of the experiment `blood`
 (docs/together.md), and others that of `photos` (docs/gans.md); these pages have the measurements behind each choice.
+With `--classify` any images get the pretrained classifier (docs/classifiers.md).
 """
 
 from __future__ import annotations
 
 import json
 import math
-import os
 import statistics
 import sys
-import time
 from typing import Any
 
-import msgspec
 import numpy as np
-import torch
 
 import degan.settings
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import Found
-from degan.data.shard import Shard
 from degan.data.sources import dataset, load
 from degan.data.splits import split
-from degan.errors import WeightsError
+from degan.errors import UsageError, WeightsError
 from degan.models import pretrained
+from degan.reports import text
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION
+from degan.settings.schema.models import RESNET, Pretrained
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.training.device import pick_device
-from degan.training.gan_pair import GanPair
 from degan.utils import console
+from degan.worker import duration
+from degan.worker.duration import Machine
 from degan.worker.setup import check_fit
 
 SIZES = 32, 64, 128, 256
@@ -52,7 +51,8 @@ STAGES_WITH_CLASSES = {
     300: "distinguishable classes",
     1500: "sharp images of each class",
 }
-TIMED_STEPS = 3
+# Smaller images are enlarged: the backbone halves them five times.
+CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # More classes than these are not written into the file.
 MOST_DECLARED = 100
 
@@ -91,9 +91,7 @@ def blocks_for(
     """The blocks of an experiment that depend on the images, on the cores of each worker, and on the mode."""
     photos = _experiment("photos")
     affordable = 256 if has_gpu else 64 if cores >= MANY_CORES else 32
-    # Between the smallest and the largest image, so that one thumbnail does not decide.
-    side = math.sqrt(min(found.sizes[0]) * min(found.sizes[-1]))
-    size = max(size for size in SIZES if size <= max(SIZES[0], min(side, affordable)))
+    size = max(size for size in SIZES if size <= max(SIZES[0], min(_side(found), affordable)))
     images = sum(found.train)
     blocks = {
         "data": {"batch_size": max(2, min(photos["data"]["batch_size"], images // workers))},
@@ -127,25 +125,6 @@ def _with_classes(blocks: dict[str, Any], images: int, workers: int, mode: Mode 
     return blocks
 
 
-def _batch_s(settings: degan.settings.Experiment, device: torch.device) -> float:
-    """The seconds of one local step after the warm start."""
-    regularisation = msgspec.structs.replace(settings.regularisation, warm_start=0)
-    settings = msgspec.structs.replace(settings, regularisation=regularisation)
-    source, size = load(settings.data, settings.image_size, "train"), settings.data.batch_size
-    pair = GanPair(settings, source.sample_shape, 0, device, len(source.classes))
-    shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
-    pair.adapt_to(shard)
-    batch, whole, times_s = shard.next_batch(), (0, pair.size), []
-    for _ in range(1 + TIMED_STEPS):
-        began = time.perf_counter()
-        gradient, losses = pair.gradients(whole, batch)
-        pair.apply(whole, gradient)
-        float(losses["g_loss"])  # Waits for a GPU.
-        times_s.append(time.perf_counter() - began)
-    # The first step prepares the kernels.
-    return sum(times_s[1:]) / TIMED_STEPS
-
-
 def are_sites_small(found: Found, workers: int) -> bool:
     """Whether an even split leaves each worker only a few images of a typical class."""
     return statistics.median(found.train) < FEW_AT_A_SITE * workers
@@ -160,11 +139,6 @@ def _small_classes(found: Found) -> list[str]:
     return [f"too few training images of {named}: samples would resemble them; add images, or remove the class"]
 
 
-def _rounded(count: float) -> int:
-    """A count with one significant digit."""
-    return max(1, int(float(f"{count:.1g}")))
-
-
 def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
     """The settings of `data` that let other sites map their images onto these."""
     declared: dict[str, Any] = {"channels": found.channels}
@@ -177,10 +151,12 @@ def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
     return declared
 
 
-def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dict[str, Any]:
-    """The `mode` and `blocks` of settings for a run of about an hour, and `lines` and `warnings` for the user.
+def recipe(
+    given: dict[str, Any], workers: int, mode: str, may_mix: bool, minutes: float | None = None, classify: bool = False
+) -> dict[str, Any]:
+    """The `mode` and `blocks` of settings for a run of about `minutes`, and `lines` and `warnings` for the user.
 
-    Without the pretrained weights that the recipe needs, the blocks declare the data alone. `proposed` has the settings
+    Without the pretrained weights that a GAN needs, the blocks declare the data alone. `proposed` has the settings
     of the data that replace the guesses about this folder.
 
     Args:
@@ -203,8 +179,18 @@ def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dic
     split(folder.split, source.labels, workers, 0)
 
     declared, warnings = declaration(whole, found), list(dict.fromkeys((*guessed, *found.warnings)))
+    plain, minutes = plain | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
+    if classify:
+        result = _classifier(plain, found, whole, minutes)
+        result["blocks"]["data"] |= declared
+        try:
+            pretrained.fetch(RESNET)
+        except WeightsError as error:
+            warnings.append(f"{error}; the run needs them")
+        return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
+
     try:
-        result = _fitted(plain | {"data": {"name": "folder", **declared, **given}}, found, mode, may_mix)
+        result = _gan(plain, found, mode, may_mix, minutes)
     except WeightsError as error:
         warnings.append(f"{error}; the file has a plain DCGAN")
         result = {"mode": mode, "blocks": {"data": {}}, "lines": [found.summary()]}
@@ -216,53 +202,82 @@ def recipe(given: dict[str, Any], workers: int, mode: str, may_mix: bool) -> dic
     return result | {"warnings": warnings, "proposed": proposed}
 
 
-def _fitted(plain: dict[str, Any], found: Found, mode: str, may_mix: bool) -> dict[str, Any]:
+def _side(found: Found) -> float:
+    """Between the smallest and the largest image, so that one thumbnail does not decide."""
+    return math.sqrt(min(found.sizes[0]) * min(found.sizes[-1]))
+
+
+def _classifier(plain: dict[str, Any], found: Found, whole: DataSet, minutes: float) -> dict[str, Any]:
+    """The blocks and lines of a pretrained classifier, at the largest size that the images and the minutes allow."""
+    machine, classes = Machine.for_workers(plain["peers"]), len(found.classes)
+    if classes < 2:
+        raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
+
+    smallest, *larger = CLASSIFIER_SIZES
+    image_s = duration.image_s(Pretrained(image_size=smallest), machine)
+    training, held_out = len(whole.read("train")), sum(found.test)
+    validating = len(whole.valid) if whole.valid else round(VALIDATION * training)
+    training -= 0 if whole.valid else validating
+    plans = {
+        size: duration.of_discriminant(image_s * (size / smallest) ** 2, training, held_out + validating, machine)
+        for size in CLASSIFIER_SIZES
+    }
+    size = max([smallest, *(size for size in larger if size <= _side(found) and plans[size].seconds <= 60 * minutes)])
+
+    lines = [f"{found.summary()}: a discriminant on pretrained features of {size} x {size} pixels, for {machine}"]
+    lines += [plans[size].line]
+    if any(size < other <= _side(found) for other in larger):
+        lines += ["the images have more detail; --minutes N allows a larger size"]
+    timeout = {"connect_timeout_s": max(CONNECT_TIMEOUT_S, round(3 * plans[size].seconds))}
+    return {"blocks": {"data": {}, "classifier": {"image_size": size}, **timeout}, "lines": lines}
+
+
+def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
     """The recipe for the experiment `plain`, without its warnings. Raises WeightsError."""
-    folder, workers, device = degan.settings.build(plain, False).data, plain["peers"], pick_device("auto", 0)
+    folder, machine = degan.settings.build(plain, False).data, Machine.for_workers(plain["peers"])
     is_drawn = are_drawings(load(folder, SIZES[0], "train"))
-    cores = (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1) / workers
-    has_gpu = device.type == "cuda"
-    blocks = blocks_for(
-        found, workers, cores, has_gpu, is_drawn, degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
-    )
-    is_mixed = may_mix and "class_statistics" in blocks and are_sites_small(found, workers)
+    of_mode = degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
+    blocks = blocks_for(found, machine.workers, machine.cores, machine.has_gpu, is_drawn, of_mode)
+    is_mixed = may_mix and "class_statistics" in blocks and are_sites_small(found, machine.workers)
     mode = "mixture" if is_mixed else mode
-    data, of_mode = blocks["data"] | plain["data"], {"name": mode, **blocks.get("mode", {})}
-    settings = degan.settings.build(plain | blocks | {"data": data, "mode": of_mode}, False)
-    check_fit(settings, load(settings.data, settings.image_size, "train"))
-    if "fd_dinov2" in settings.run.metrics:
-        pretrained.fetch(pretrained.DINOV2)
+    if min(sum(found.train), sum(found.test)) < 2:
+        blocks["run"] |= {"evaluate_every": 0}
+    data = blocks["data"] | plain["data"]
+    settings = degan.settings.build(
+        plain | blocks | {"data": data, "mode": {"name": mode, **blocks.get("mode", {})}}, False
+    )
+    source = load(settings.data, settings.image_size, "train")
+    check_fit(settings, source)
 
-    torch.set_num_threads(max(1, int(cores)))
-    share = torch.cuda.device_count() / workers if has_gpu else cores
-    a_minute = 60 * min(1, share) / _batch_s(settings, device)
-    of_mode = msgspec.structs.asdict(settings.mode)
-    batches_a_step = of_mode["batches"] if isinstance(settings.mode, Cellular) else of_mode.get("local_steps")
-    period = _rounded(2 * a_minute / (batches_a_step or 1))
-    periods = {"steps": 30 * period, "snapshot_every": period, "evaluate_every": 5 * period}
-    blocks["run"] = periods | blocks["run"]
+    plan = duration.planned(settings, duration.costs_of(settings, source, machine), machine, minutes)
+    blocks["run"] = plan.run | blocks["run"]
 
-    size, where = settings.image_size, "a GPU" if has_gpu else f"{cores:.2g} of the cores each"
+    size = settings.image_size
     what, stages = (
         ("drawings, for a DCGAN", STAGES_OF_DRAWINGS) if is_drawn else ("photos, for a projected GAN", STAGES)
     )
     if settings.regularisation.reconstruction:
         stages = STAGES_WITH_CLASSES
+    reached = max(batches for batches in stages if batches <= plan.batches)
     lines = [
-        f"{found.summary()}: {what} of {size} x {size} pixels, for workers with {where}",
+        f"{found.summary()}: {what} of {size} x {size} pixels, for {machine}",
         *(_small_classes(found) if settings.conditional else []),
         *(["the sites are small, so the mode is mixture; --mode partial_exchange trains one generator"] * is_mixed),
+        plan.line,
         "the first image comes after about a minute; expect:",
+        f"  at the end ({plan.batches:,} batches): {stages[reached]}",
+        *(
+            f"  after {batches:,} batches, in a run of about {text.duration(plan.seconds * batches / plan.batches)}: {stage}"
+            for batches, stage in stages.items()
+            if batches > reached
+        ),
     ]
-    for minutes, words in ((10, "ten minutes"), (60, "an hour")):
-        stage = stages[max(batches for batches in stages if batches <= minutes * a_minute)]
-        lines.append(f"  after {words} (about {_rounded(minutes * a_minute):,} batches): {stage}")
     return {"mode": mode, "blocks": blocks, "lines": lines}
 
 
 def _print() -> int:
-    data, workers, mode, may_mix = sys.argv[1:]
-    print(json.dumps(recipe(degan.settings.parse(data), int(workers), mode, json.loads(may_mix))))
+    data, workers, mode, *more = sys.argv[1:]
+    print(json.dumps(recipe(degan.settings.parse(data), int(workers), mode, *map(json.loads, more))))
     return 0
 
 

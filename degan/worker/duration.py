@@ -1,0 +1,205 @@
+"""How long a run takes on this machine, from a few timed batches, and how many steps fit into some minutes.
+
+`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `Plan` of an experiment file's text as JSON, for `launch
+new`. The estimate has the computations of all workers, and neither the wire nor the reading of the data.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+
+import degan.settings
+from degan.data.base import Source
+from degan.data.shard import Shard
+from degan.data.sources import dataset
+from degan.metrics import dinov2_metrics, utility
+from degan.metrics.dinov2 import Dinov2
+from degan.metrics.utility_evaluator import LEAST
+from degan.models.backbone import PretrainedNetwork
+from degan.reports.text import duration
+from degan.runtime.baseline import SEEDS
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Pretrained
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.one_shot import OneShot
+from degan.training import build
+from degan.training.device import pick_device
+from degan.utils import console
+
+MINUTES = 10.0
+TIMED_CALLS, TIMED_IMAGES = 3, 16
+# To import torch, start a worker and write its report; and for a step's exchange and bookkeeping.
+START_S, STEP_S = 6.0, 0.004
+# A run has a snapshot about every minute, at most so many, and an evaluation at every fifth.
+MOST_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
+# Drawing a sample costs about this share of training on one.
+DRAWING = 0.15
+
+
+class Machine(NamedTuple):
+    """This machine, for some workers.
+
+    Attributes:
+        cores: of each worker.
+        slowdown: how many times longer a computation takes when all workers do it at once.
+    """
+
+    device: torch.device
+    workers: int
+    cores: float
+    slowdown: float
+
+    @classmethod
+    def for_workers(cls, workers: int) -> Machine:
+        device = pick_device("auto", 0)
+        cores = (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1) / workers
+        share = cores if device.type == "cpu" else torch.accelerator.device_count() / workers
+        return cls(device, workers, cores, max(1.0, 1 / share))
+
+    @property
+    def has_gpu(self) -> bool:
+        return self.device.type != "cpu"
+
+    def __str__(self) -> str:
+        return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} of the cores each")
+
+    def seconds_of(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
+        """The median time of a function with one worker's threads; it has to wait for the device itself."""
+        threads, times_s = torch.get_num_threads(), []
+        torch.set_num_threads(max(1, int(self.cores)))
+        try:
+            for _ in range(calls):
+                began = time.perf_counter()
+                work()
+                times_s.append(time.perf_counter() - began)
+        finally:
+            torch.set_num_threads(threads)
+        return float(np.median(times_s))
+
+
+class Costs(NamedTuple):
+    """Seconds on the clock while all workers run: of a batch, of an evaluation, and of all that happens once."""
+
+    batch_s: float
+    evaluation_s: float
+    once_s: float
+
+
+class Plan(NamedTuple):
+    """The settings of `run` for a length, the batches of a worker in it, and a line that says how long it takes."""
+
+    run: dict[str, Any]
+    batches: int
+    seconds: float
+    line: str
+
+
+def image_s(settings: Pretrained, machine: Machine) -> float:
+    """The seconds in which one worker computes the features of an image. They do not depend on the weights."""
+    backbone = PretrainedNetwork(2, fine_tune=False).backbone.to(machine.device)
+    images = torch.rand(TIMED_IMAGES, 3, settings.image_size, settings.image_size, device=machine.device)
+    return machine.seconds_of(lambda: backbone(images).cpu()) / TIMED_IMAGES
+
+
+def of_discriminant(one_image_s: float, training: int, held_out: int, machine: Machine) -> Plan:
+    """The plan of a pretrained classifier: the workers share the training images, and take turns at the others."""
+    seconds = (START_S + one_image_s * training / machine.workers) * machine.slowdown + one_image_s * held_out
+    what = f"for the features of {training + held_out:,} images"
+    return Plan({"steps": 1}, 0, seconds, f"the run takes about {duration(seconds)} on this machine, {what}")
+
+
+def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
+    """Time the networks, and the slow metrics. Raises UsageError: the networks do not fit; WeightsError."""
+    size, run = settings.data.batch_size, settings.run
+    regularisation = msgspec.structs.replace(settings.regularisation, warm_start=0)
+    learner = build.of_source(
+        msgspec.structs.replace(settings, regularisation=regularisation), source, 0, machine.device
+    )
+    shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
+    learner.adapt_to(shard)
+    batch, whole = shard.next_batch(), (0, learner.size)
+
+    def step() -> None:
+        gradient, losses = learner.gradients(whole, batch)
+        learner.apply(whole, gradient)
+        float(next(iter(losses.values())))
+
+    # The first step prepares the kernels.
+    step()
+    batch_s = machine.seconds_of(step)
+    sample_s, samples = DRAWING * batch_s / size, run.evaluate_samples or LEAST
+    evaluation_s, once_s, shared_s = samples * sample_s, START_S, 0.0
+    if "utility" in run.metrics:
+        training_s = machine.seconds_of(lambda: utility.train(batch.samples, batch.labels, len(source.classes)), 1)
+        evaluation_s += training_s + LEAST * sample_s
+        once_s += SEEDS * (2 * training_s + LEAST * sample_s) if run.has_verdict else training_s
+    if "fd_dinov2" in run.metrics:
+        network, images = Dinov2(machine.device), batch.samples[:4]
+        features_s = machine.seconds_of(lambda: network.features(images)) / len(images)
+        evaluation_s += samples * features_s
+        shared_s = features_s * min(1.2 * len(source), dinov2_metrics.TRAINING + 2 * dinov2_metrics.HELD_OUT)
+    slowdown = machine.slowdown
+    return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)
+
+
+def planned(
+    settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
+) -> Plan:
+    """The run that takes about so many minutes. At least half of them are for training, whatever the rest takes."""
+    mode, run = settings.mode, settings.run
+    batches = mode.batches if isinstance(mode, Cellular) else msgspec.structs.asdict(mode).get("local_steps") or 1
+    # Only the cohort shares the cores.
+    busy = max(mode.fraction, 1 / machine.slowdown) if isinstance(mode, Federated) else 1.0
+    step_s = batches * costs.batch_s * busy + STEP_S * machine.slowdown
+    # The verdict of a task trains once more.
+    step_s += batches * costs.batch_s * (settings.classifier is not None and run.has_verdict)
+
+    snapshots = min(max(round(minutes / SNAPSHOTS_AN_EVALUATION), 1) * SNAPSHOTS_AN_EVALUATION, MOST_SNAPSHOTS)
+    evaluations = snapshots // SNAPSHOTS_AN_EVALUATION if run.evaluate_every else 0
+    rest_s = costs.once_s + evaluations * costs.evaluation_s
+    steps = max(60 * minutes - rest_s, 30 * minutes) / step_s
+    period = max(1, int(float(f"{min(steps, most_steps or steps) / snapshots:.2g}")))
+    steps = snapshots * period
+
+    seconds = steps * step_s + rest_s
+    line = f"the run takes about {duration(seconds)} on this machine, {duration(steps * step_s)} of them for {steps:,} steps"
+    line += ", and then the students' time" * isinstance(mode, OneShot) + "; --minutes N writes another length"
+    every = SNAPSHOTS_AN_EVALUATION * period if evaluations else 0
+    return Plan({"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line)
+
+
+def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> Plan:
+    """The plan for so many workers on this machine; without `minutes` no longer than the settings' run.
+
+    Raises:
+        UsageError: the data cannot be read, or does not fit the networks.
+    """
+    machine, whole = Machine.for_workers(workers), dataset(settings.data)
+    source = whole.read("train")
+    if isinstance(settings.classifier, Pretrained):
+        held_out = len(whole.read("test")) + len(whole.valid or ())
+        return of_discriminant(image_s(settings.classifier, machine), len(source), held_out, machine)
+    some = source.subset(np.arange(min(len(source), settings.data.batch_size))).resized(settings.image_size)
+    costs = costs_of(settings, some, machine)
+    return planned(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)
+
+
+def _print() -> int:
+    text, workers, minutes = sys.argv[1:]
+    plan = of_experiment(degan.settings.build(degan.settings.parse(text)), int(workers), json.loads(minutes))
+    print(json.dumps(plan._asdict()))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(console.run("degan", _print))
