@@ -74,7 +74,7 @@ TEXTS = {
     "baseline": "at the end each worker compares training alone with training together",
     "personal": "at the end each worker chooses its own model on its validation data; it never leaves",
     "shrinkage": "how far the covariance of the features is moved towards the identity",
-    "fine_tune": "train the whole network on from the discriminant; raise run.steps too",
+    "fine_tune": "train the whole network on from the discriminant; raise run.steps and mode.local_steps too",
     "loss": "the adversarial loss",
     "parts": "number of slices of the model; each step sends one; auto tunes it",
     "slack": "how many steps a worker may be ahead of the slowest; 0 is synchronous, null is no bound",
@@ -338,7 +338,7 @@ def experiment_text(
     if model == "pretrained":
         given_run["steps"], of_mode = 1, ("fraction", "local_steps")
         recipe = {"connect_timeout_s": CONNECT_TIMEOUT_S, "optimiser": {"lr": FINE_TUNING_LR}} | recipe
-        recipe["mode"] = {"fraction": 1.0} if mode == "federated" else {}
+        recipe["mode"] = {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {}
     given_data |= {"validation": VALIDATION if block == "classifier" else 0.1} | recipe.get("data", {})
     if "model" in recipe:
         given_model, given_run = recipe["model"], {}

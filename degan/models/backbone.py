@@ -17,7 +17,8 @@ from torch import nn
 from torch.nn.utils.fusion import fuse_conv_bn_weights
 
 from degan.errors import WeightsError
-from degan.models import feature_cache, pretrained
+from degan.models import pretrained
+from degan.models.feature_cache import FeatureCache
 
 WIDTHS = 64, 128, 256, 512
 FEATURES = sum(WIDTHS)
@@ -106,10 +107,12 @@ class PretrainedNetwork(nn.Module):
         nn.init.zeros_(self.head.weight)
         nn.init.zeros_(self.head.bias)
         self.digest, self.is_frozen, self.uses_cache = "", not fine_tune, False
+        self._cache = FeatureCache(self.digest)
 
     def read(self, name: str) -> PretrainedNetwork:
         """This network with the pretrained weights of a name on the hub. Raises WeightsError."""
         self.digest = self.backbone.read(name)
+        self._cache = FeatureCache(self.digest)
         return self
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
@@ -120,7 +123,7 @@ class PretrainedNetwork(nn.Module):
     @torch.no_grad()
     def pretrained_features(self, images: torch.Tensor) -> torch.Tensor:
         """The backbone's features (batch, FEATURES), through the cache; not for a backbone that has been fine-tuned."""
-        return feature_cache.features_of(images, self.backbone, self.digest)
+        return self._cache.features_of(images, self.backbone)
 
     def with_head(self, weight: torch.Tensor, bias: torch.Tensor) -> PretrainedNetwork:
         """A network with another head, which shares this one's backbone."""

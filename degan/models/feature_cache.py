@@ -2,12 +2,14 @@
 
 So a batch is computed once on a machine: for all its workers, for every head, and for later commands. A file is named
 after the weights, the kind of device and the pixels. Without a usable cache folder the features are computed each time.
+A network also remembers each image, for the batches of a subset of what it has seen.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from typing import Any
 
 import safetensors.torch
 import torch
@@ -21,10 +23,35 @@ from degan.utils.locks import NoLocksError, acquire
 FOLDER, KEY = "features", "features"
 # How long a worker waits for another one that computes the same batch, before it does so itself.
 LOCK_TIMEOUT_S = 120.0
+# The features of so many images stay in memory: about 300 MB of a ResNet-18's.
+MOST_REMEMBERED = 2**16
+
+Compute = Callable[[torch.Tensor], torch.Tensor]
 
 
-def features_of(images: torch.Tensor, backbone: Callable[[torch.Tensor], torch.Tensor], digest: str) -> torch.Tensor:
-    """As `backbone(images)`, for a backbone with the weights of this digest."""
+class FeatureCache:
+    """The features of the backbone whose weights have this digest. Copies of a network share one."""
+
+    def __init__(self, digest: str):
+        self._digest = digest
+        self._rows: dict[bytes, torch.Tensor] = {}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> FeatureCache:
+        return self
+
+    def features_of(self, images: torch.Tensor, backbone: Compute) -> torch.Tensor:
+        """As `backbone(images)`."""
+        keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.cpu().numpy()]
+        if keys and all(key in self._rows for key in keys):
+            return torch.stack([self._rows[key] for key in keys]).to(images.device)
+
+        features = _from_folder(images, backbone, self._digest)
+        if len(self._rows) < MOST_REMEMBERED:
+            self._rows |= zip(keys, features.cpu().clone(), strict=True)
+        return features
+
+
+def _from_folder(images: torch.Tensor, backbone: Compute, digest: str) -> torch.Tensor:
     key = xxhash.xxh3_128(f"{digest} {images.device.type} {images.dtype} {tuple(images.shape)}".encode())
     key.update(images.cpu().contiguous().numpy().data)
 

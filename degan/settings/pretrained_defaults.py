@@ -23,7 +23,7 @@ def filled(data: dict[str, Any]) -> dict[str, Any]:
         defaults["run"] = {"steps": 1}
         mode = data.get("mode", {})
         if isinstance(mode, dict) and mode.get("name", "federated") == "federated":
-            defaults["mode"] = {"name": "federated", "fraction": 1.0}
+            defaults["mode"] = {"name": "federated", "fraction": 1.0, "local_steps": 1}
     blocks = {key: data.get(key, {}) for key in defaults}
     return (
         {"connect_timeout_s": CONNECT_TIMEOUT_S}

@@ -263,8 +263,8 @@ class Total(NamedTuple):
 
 
 def digest_of(term: np.ndarray) -> str:
-    """Of a term in float32, so that the last bits of another processor's sums are seldom a difference."""
-    return hashlib.sha256(term.astype("<f4").tobytes()).hexdigest()[:16]
+    """Of a term without its low bits, so that the last bits of another processor's sums are seldom a difference."""
+    return hashlib.sha256((term.astype("<f8").view("<u8") >> 32).tobytes()).hexdigest()[:16]
 
 
 def discriminants(

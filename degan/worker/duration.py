@@ -1,7 +1,7 @@
 """How long a run takes on this machine, from a few timed batches, and how many steps fit into some minutes.
 
-`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `Plan` of an experiment file's text as JSON, for `launch
-new`. The estimate has the computations of all workers, and neither the wire nor the reading of the data.
+`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `Plan` of an experiment's text as JSON, for
+`launch new`. The estimate has the computations of all workers, and neither the wire nor the reading of the data.
 """
 
 from __future__ import annotations
@@ -172,8 +172,11 @@ def planned(
     steps = snapshots * period
 
     seconds = steps * step_s + rest_s
-    line = f"the run takes about {duration(seconds)} on this machine, {duration(steps * step_s)} of them for {steps:,} steps"
-    line += ", and then the students' time" * isinstance(mode, OneShot) + "; --minutes N writes another length"
+    students = ", and then the students' time" * isinstance(mode, OneShot)
+    line = (
+        f"the run takes about {duration(seconds)} on this machine ({duration(steps * step_s)} for its {steps:,} "
+        f"steps){students}; --minutes N writes another length"
+    )
     every = SNAPSHOTS_AN_EVALUATION * period if evaluations else 0
     return Plan({"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line)
 

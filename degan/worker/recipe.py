@@ -23,7 +23,6 @@ from degan.data.sources import dataset, load
 from degan.data.splits import split
 from degan.errors import UsageError, WeightsError
 from degan.models import pretrained
-from degan.reports import text
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION
 from degan.settings.schema.models import RESNET, Pretrained
 from degan.settings.schema.modes import Mode
@@ -249,7 +248,8 @@ def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes:
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)
 
-    plan = duration.planned(settings, duration.costs_of(settings, source, machine), machine, minutes)
+    costs = duration.costs_of(settings, source, machine)
+    plan = duration.planned(settings, costs, machine, minutes)
     blocks["run"] = plan.run | blocks["run"]
 
     size = settings.image_size
@@ -266,12 +266,10 @@ def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes:
         plan.line,
         "the first image comes after about a minute; expect:",
         f"  at the end ({plan.batches:,} batches): {stages[reached]}",
-        *(
-            f"  after {batches:,} batches, in a run of about {text.duration(plan.seconds * batches / plan.batches)}: {stage}"
-            for batches, stage in stages.items()
-            if batches > reached
-        ),
     ]
+    for batches in (batches for batches in stages if batches > reached):
+        minutes = (plan.seconds + (batches - plan.batches) * costs.batch_s) / 60
+        lines.append(f"  after {batches:,} batches (about --minutes {math.ceil(minutes)}): {stages[batches]}")
     return {"mode": mode, "blocks": blocks, "lines": lines}
 
 

@@ -28,6 +28,13 @@ def here(tmp_path, monkeypatch):
     return folder
 
 
+@pytest.fixture(autouse=True)
+def untimed(request, monkeypatch):
+    """The timing starts a process; only the slow tests let it."""
+    if not request.node.get_closest_marker("slow"):
+        monkeypatch.setattr("launch.new._length", lambda *words: {})
+
+
 def variants(text: str) -> list[tuple[str, str]]:
     """(line, the text with this commented setting made active); an active line of the same key gives way."""
     lines = text.splitlines()
@@ -54,6 +61,7 @@ def test_the_file_is_one_for_the_reader(mode, data):
 def test_the_file_for_ratings_has_a_recommender(here, capsys):
     assert main(["new", "--data", "movielens", "--root", "/data/stars", "--mode", "gossip"]) == 0
     assert config.load(FILE).classifier == degan.settings.schema.models.MatrixFactorisation()
+    assert config.load(FILE).run.personal
     (here / FILE).unlink()
     assert main(["new", "--data", "movielens", "--mode", "multi_discriminator"]) == 2
     assert "mode.name: multi_discriminator" in capsys.readouterr().err and not list(here.iterdir())
@@ -73,6 +81,19 @@ def test_every_commented_line_may_be_made_active(mode):
         found = config.build(config.parse(changed))
         # All but the two examples are the defaults.
         assert (found == as_written) == ("#   " not in line), line
+
+
+@pytest.mark.parametrize(
+    ("data", "name"), [("digits", "pretrained"), ("folder", "pretrained"), ("gaussian-ring", "mlp")]
+)
+def test_a_classifier_has_a_personal_model_and_lines_that_may_be_made_active(here, data, name):
+    root = ["--root", "/data/mine", "--hosts", "a,b"] if data == "folder" else ["--data", data]
+    assert main(["new", "--classify", *root]) == 0
+    found = config.load(FILE)
+    assert (found.data.name, found.classifier.__struct_config__.tag, found.model) == (data, name, None)
+    assert (found.run.personal, found.data.validation, found.is_discriminant) == (True, 0.2, name == "pretrained")
+    for line, changed in variants((here / FILE).read_text()):
+        assert "#   " in line or config.build(config.parse(changed)) == found, line
 
 
 def test_every_setting_has_an_explanation():
@@ -125,6 +146,11 @@ def test_a_file_that_is_there_stays(here, capsys):
         (["--data", "mnits"], "data.name"),
         (["--data", "folder"], "--data folder: give --root DIR"),
         (["--workers", "0"], "peers"),
+        (["--minutes", "0"], "--minutes 0"),
+        (["--minutes", "nan"], "--minutes nan"),
+        (["--minutes", "5", "--data", "mnist"], "--minutes: the run cannot be timed"),
+        (["--classify", "--data", "movielens"], "--classify"),
+        (["--classify", "--mode", "gossip"], "mode: {name: federated, fraction: 1}"),
         (["--hosts", "a,,b"], "--hosts: '' is not a host"),
         (["--hosts", "a b"], "--hosts: 'a b' is not a host"),
         (["--hosts", "redis://a:1"], "'redis://a:1' is not a host"),
@@ -147,9 +173,9 @@ def test_a_folder_that_cannot_be_written_is_named(here, capsys, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_file_trains_as_it_is(here):
+def test_the_file_trains_as_it_is(here, capsys):
     """As it is but for the number of steps, which would take minutes."""
-    assert main(["new", "first"]) == 0
+    assert main(["new", "first"]) == 0 and "the run takes about" in capsys.readouterr().out
     assert main(["local", FILE, "--set", "run.steps=4", "--set", "run.evaluate_every=0"]) == 0
     assert (here / "runs" / "first" / "report.html").is_file()
 

@@ -9,10 +9,11 @@ from benchmarks.shapes import draw
 from degan.data.base import ImageSource
 from degan.data.dataset_summary import Found
 from degan.data.sources import dataset, load, prepare
-from degan.errors import DataError
+from degan.errors import DataError, UsageError
 from degan.models import pretrained
 from degan.settings.schema.data import Data
 from degan.storage.runs.lines import read_lines
+from degan.worker.duration import Costs
 from degan.worker.recipe import are_drawings, blocks_for, declaration, recipe
 from launch.__main__ import main
 from launch.new import experiment_text
@@ -83,7 +84,7 @@ def test_from_a_folder_to_the_page(shapes, tmp_path, capsys):
     for path in tmp_path.glob("my shapes/*/*.png"):
         # With grain they count as photos.
         Image.blend(Image.open(path), Image.effect_noise((64, 64), 60).convert("RGB"), 0.3).save(path)
-    assert main([*shapes, "--workers", "4"]) == 0 and "after ten minutes" in capsys.readouterr().out
+    assert main([*shapes, "--workers", "4"]) == 0 and "the run takes about" in capsys.readouterr().out
     assert config.load("experiment.yaml").mode.algorithm == "Mixture", "each of four sites has a few images a class"
     (tmp_path / "experiment.yaml").unlink()
     assert main([*shapes, "--mode", "partial_exchange"]) == 0
@@ -116,11 +117,28 @@ def test_images_on_which_a_run_would_stop_give_no_file(shapes, tmp_path, capsys,
 
 def test_the_recipe_passes_the_checks_of_a_run_or_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
-    monkeypatch.setattr("degan.worker.recipe._batch_s", lambda *words: 1.0)
+    monkeypatch.setattr("degan.worker.duration.costs_of", lambda *words: Costs(1.0, 0.0, 0.0))
     flat = {"root": str(make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32))}
     assert recipe(flat, 2, "gossip", False)["blocks"]["run"]["evaluate_every"] == 0
 
     root = make(tmp_path / "two", *(f"{'ab'[n % 2]}/{n}.png" for n in range(16)), size=32)
     with pytest.raises(DataError, match="class z"):
         recipe({"root": str(root), "classes": ["a", "b", "z"]}, 2, "gossip", False)
+
+
+@pytest.mark.parametrize(("side", "minutes", "size"), [(32, 99, 64), (130, 99, 128), (130, 1, 96), (130, 0.1, 64)])
+def test_a_classifier_gets_the_largest_size_that_fits(tmp_path, monkeypatch, side, minutes, size):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
+    monkeypatch.setattr("degan.worker.duration.image_s", lambda *words: 1.0)
+    root = make(tmp_path / "two", *(f"{'ab'[n % 2]}/{n}.png" for n in range(16)), size=side)
+    found = recipe({"root": str(root)}, 1, "federated", False, minutes, classify=True)
+    assert found["blocks"]["classifier"] == {"image_size": size}
+    assert found["blocks"]["data"]["classes"] == ["a", "b"]
+
+
+def test_images_of_one_class_get_no_classifier(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    root = make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32)
+    with pytest.raises(UsageError, match="--classify"):
+        recipe({"root": str(root)}, 1, "federated", False, classify=True)
