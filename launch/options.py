@@ -50,7 +50,10 @@ class Unchosen(str):
 def new(parser: ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", nargs="?", help="experiment name; default: the name of this folder")
     parser.add_argument(
-        "--data", metavar="NAME", default="digits", help="the dataset, as in data.name; default: digits"
+        "--data",
+        metavar="NAME",
+        default=Unchosen("digits"),
+        help="the dataset, as in data.name; default: digits, or folder with --classify and --root",
     )
     parser.add_argument("--root", metavar="DIR", help="the folder with the data, as in data.root")
     parser.add_argument(
@@ -71,6 +74,10 @@ def new(parser: ArgumentParser) -> None:
         "--workers", metavar="N", type=int, default=2, help="number of workers on this machine; default: 2"
     )
     parser.add_argument("--hosts", metavar="a,b,c", default="", help="one host per worker, instead of --workers")
+    parser.add_argument("--classify", action="store_true", help="write a pretrained classifier instead of a GAN")
+    parser.add_argument(
+        "--minutes", metavar="N", type=float, help="how long the run may take on this machine; default: about ten"
+    )
     parser.add_argument(
         "--algorithm",
         dest="is_algorithm",

@@ -57,6 +57,10 @@ def test_the_regression_runs_as_a_script_and_beats_the_mean(monkeypatch):
     assert done.returncode == 0, done.stdout + done.stderr
     targets = np.loadtxt("diabetes.csv", delimiter=",", skiprows=1)[:, -1]
     assert ends("runs/regression", "mae")[1] < 0.85 * np.abs(targets - targets.mean()).mean()
+    layers = [
+        degan.load("runs/regression", worker, model=runpy.run_path("regression.py")["model"])[0] for worker in (0, 3)
+    ]
+    assert torch.equal(layers[0].mean, layers[1].mean) and abs(layers[0].mean[0] - 48.5) < 1, "the mean age"
 
 
 @pytest.mark.slow
@@ -98,15 +102,3 @@ def test_lora_trains_and_saves_the_adapters_alone():
     first, last = ends("runs/lora", "loss")
     adapters = load_file("adapters/adapter_model.safetensors")
     assert last < first - 0.1 and all("lora_" in name and one.any() for name, one in adapters.items())
-
-
-def test_the_regression_scales_a_patient_alike_at_every_site():
-    example = runpy.run_path("regression.py")
-    header = ",".join([*example["FEATURES"], example["TARGET"]])
-    found = []
-    for others in (30, 80):
-        rows = [[55, 1, 25, 95, 50, 4.5, 100], [others, 2, 30, 90, 40, 5, 200]]
-        np.savetxt("diabetes.csv", rows, "%g", ",", header=header, comments="")
-        torch.manual_seed(0)
-        found.append(example["model"]().train()(torch.from_numpy(example["dataset"]()[0]))[0])
-    assert torch.equal(*found)

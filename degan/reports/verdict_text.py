@@ -5,10 +5,11 @@ from __future__ import annotations
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
 from degan.reports.text import count, many
-from degan.storage.runs.verdict import CONFIDENCE, Comparison, Outcome, Verdict, listed, scarce
+from degan.storage.runs.verdict import CONFIDENCE, Comparison, OfClass, Outcome, Verdict, listed, scarce
 
 # By the name of each worker.
 Verdicts: TypeAlias = Mapping[str, Verdict]
@@ -16,6 +17,8 @@ Verdicts: TypeAlias = Mapping[str, Verdict]
 ME = "this worker"
 WORDS: dict[Outcome, str] = {"gain": "a gain", "loss": "a loss", "unclear": "no clear gain or loss"}
 INTERVAL = f"{CONFIDENCE:.0%} interval"
+# An accuracy is near chance if it covers less than this share of the way from there to 100%.
+NEAR_CHANCE = 0.25
 # A terminal shows the rows of so many workers, and its text is so wide.
 MOST_WORKERS, WIDTH = 16, 80
 
@@ -153,6 +156,7 @@ def cautions(verdicts: Verdicts) -> list[str]:
             verdict.why_not and has_any and f"no verdict: {verdict.why_not}",
             verdict.overall and verdict.overall.doubt and len(verdicts) > 1 and f"unclear: {verdict.overall.doubt}",
             verdict.overall and verdict.overall.left_out and _left_out(verdict.overall),
+            _near_chance(classes),
             untested and f"no test samples of {listed(untested)}, so the verdict says nothing about these",
             scarce([each.name for each in classes], [each.train for each in classes], [each.test for each in classes]),
         ):
@@ -162,6 +166,22 @@ def cautions(verdicts: Verdicts) -> list[str]:
         f"{text[:1].upper()}{text[1:]}." if len(names) == len(verdicts) else f"{listed(names)}: {text}."
         for text, names in workers.items()
     ]
+
+
+def _near_chance(classes: Sequence[OfClass]) -> str:
+    """A caution where neither model tells apart the classes of which the worker has real samples; else ""."""
+    held = [each for each in classes if each.train and each.alone is not None and each.together is not None]
+    if len(held) < 2:
+        return ""
+    # The mean over classes, which a frequent class does not lift.
+    alone, together = fmean(each.alone or 0.0 for each in held), fmean(each.together or 0.0 for each in held)
+    chance = 1 / len(held)
+    if max(alone, together) - chance >= NEAR_CHANCE * (1 - chance):
+        return ""
+    return (
+        "even with real data the classifier is near chance, so the verdict says little; check the labels, and "
+        "whether the classes can be told apart at this image size"
+    )
 
 
 def _left_out(comparison: Comparison) -> str:

@@ -11,11 +11,11 @@ from degan.training.random_generators import seeded
 RANDOM = "tests/resnet"
 
 
-def random_resnet(cache, seed=1):
-    """Put the weights `RANDOM` into a cache folder; returns the network."""
+def random_resnet(cache, seed=1, below="layer3"):
+    """Put the weights `RANDOM`, up to a layer, into a cache folder; returns the network."""
     with seeded(seed):
         network = torchvision.models.resnet18().eval()
-        tensors = {name: one for name, one in network.state_dict().items() if name < "layer3" and "fc" not in name}
+        tensors = {name: one for name, one in network.state_dict().items() if name < below and "fc" not in name}
         for name, tensor in tensors.items():
             if "running" in name:
                 tensor.uniform_(0.2, 1.2)

@@ -65,3 +65,18 @@ def test_a_reason_is_one_line_with_its_command_as_code(tmp_path):
     run = make_run(tmp_path / "run")
     verdict.write(run / "w0", Verdict(step=1000, why_not="run `a <b>`"))
     assert '<p class="note">No verdict: run <code>a &lt;b&gt;</code>.</p>' in html_of(run)
+
+
+@pytest.mark.parametrize(
+    ("alone", "together", "is_near"),
+    [
+        ((0.6, 0.5), (0.5, 0.6), True),
+        ((1, 0.1), (1, 0), True),
+        ((0.9, 0.8), (0.5, 0.5), False),
+        ((0.5, 0.5), (1, 0.8), False),
+    ],
+)
+def test_real_data_near_chance_is_named_whatever_the_frequent_and_the_unseen_classes_have(alone, together, is_near):
+    classes = [OfClass("well", 900, 90, alone[0], together[0]), OfClass("ill", 100, 10, alone[1], together[1])]
+    found = Verdict(step=1, overall=UNCLEAR, classes=[*classes, OfClass("unseen", 0, 50, 0, 0)])
+    assert ("near chance" in " ".join(verdict_text.cautions({"a": found}))) == is_near
