@@ -68,6 +68,7 @@ SECTIONS = {
         "stop": Command("launch.status.commands:stop", "stop all workers after the same step, and save", options.stop),
     },
     "use a run": {
+        "predict": Command("degan.cli.predict", "apply a trained model to new images or other data"),
         "generate": Command("degan.cli.generate", "generate samples from a trained generator"),
         "export": Command("degan.cli.export", "export a trained network as ONNX, TorchScript or safetensors"),
         "evaluate": Command("degan.cli.evaluate", "evaluate a run's checkpoints"),

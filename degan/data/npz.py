@@ -173,7 +173,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     def source_of(volumes: np.ndarray, of_volumes: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
         slices = volumes[chosen].reshape(-1, *volumes.shape[2:])
         of_slices = np.repeat(np.array(of_volumes)[chosen], volumes.shape[1])
-        source = ArchiveSource(_converted(slices, channels), of_slices, classes.classes)
+        source = ArchiveSource(converted(slices, channels), of_slices, classes.classes)
         firsts: dict[bytes, int] = {}
         groups = np.array([firsts.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
         source.data_digest, source.groups = digests[0], np.repeat(groups, volumes.shape[1])
@@ -229,13 +229,13 @@ class ArchiveSource(ImageSource):
         channels = self.sample_shape[0]
         if self.sample_shape[1:] == (image_size, image_size):
             return self
-        pixels = _converted(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
+        pixels = converted(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
         source = ArchiveSource(pixels, self.labels, self.classes)
         source.data_digest, source.groups = self.data_digest, self.groups
         return source
 
 
-def _converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
+def converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
     """uint8 (n, H, W, C) as (n, channels, H, W), or as squares of a size."""
     if not len(images):
         return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)

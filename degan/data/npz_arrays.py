@@ -98,7 +98,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
         )
 
     def samples_of(part: dict[str, np.ndarray]) -> Samples:
-        images, named = _images(part["images"], where), dict(zip(map(str, range(len(names))), names, strict=True))
+        images, named = as_volumes(part["images"], where), dict(zip(map(str, range(len(names))), names, strict=True))
         labels = [named.get(one, one) for one in _labels(part.get("labels"), len(images), where, data)]
         return Samples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
 
@@ -133,6 +133,17 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
     )
 
 
+def kind_of_key(key: str) -> str | None:
+    """Whether a key is that of "images" or of "labels"; None for any other."""
+    words = _words(key)
+    kinds = [_KINDS[one] for one in words if one in _KINDS]
+    return kinds[0] if len(kinds) == 1 and len(words) == 1 + sum(bool(role(word)) for word in words) else None
+
+
+def _words(key: str) -> list[str]:
+    return re.split("[_ -]", key.lower())
+
+
 def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) -> list[str]:
     """The keys that neither `data.exclude` nor `data.masks` matches."""
     dropped = set()
@@ -151,11 +162,11 @@ def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, lis
     parts: _Parts = {}
     names, others = [], {}
     for key in keys:
-        words = re.split("[_ -]", key.lower())
-        kinds, roles = [_KINDS[one] for one in words if one in _KINDS], list(filter(None, map(role, words)))
-        if len(kinds) == 1 and len(words) == 1 + len(roles):
-            if has_labels or kinds == ["images"]:
-                parts.setdefault(roles[0] if roles else "train", {})[kinds[0]] = archive[key]
+        words = _words(key)
+        roles = list(filter(None, map(role, words)))
+        if kind := kind_of_key(key):
+            if has_labels or kind == "images":
+                parts.setdefault(roles[0] if roles else "train", {})[kind] = archive[key]
         elif key == "class_names":
             names = _texts(archive[key].ravel()) if has_labels else []
         else:
@@ -214,7 +225,7 @@ def _texts(array: np.ndarray) -> list[str]:
     return [shown(os.fsdecode(value) if isinstance(value, bytes) else str(value)) for value in array.tolist()]
 
 
-def _images(array: np.ndarray, where: str) -> np.ndarray:
+def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
     """An array of images or volumes as (n, slices, H, W, C). Raises DataError: it is none."""
     if array.ndim not in (3, 4) or not array.size or array.dtype.kind not in "uif" or not np.isfinite(array).all():
         shape = " x ".join(map(str, array.shape))

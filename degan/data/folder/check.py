@@ -165,15 +165,22 @@ def sampled(stream: BinaryIO) -> tuple[str, bytes]:
     return digest.hexdigest()[:16], content + end
 
 
+def facts_of(path: Path, file: File, reading: Reading) -> Facts:
+    """The facts of one file, without the cache. Raises Exception: of any kind, as the readers do."""
+    return _look_at(path, file, _Request(reading, must_decode=False))
+
+
 def unreadable(path: Path, error: Exception) -> DataError:
     """The error for a picture that the system, or its reader, cannot read."""
     if isinstance(error, DataError):
         return error
     if isinstance(error, OSError) and error.errno is not None:
         return DataError(
-            f"{shown(path)} cannot be read ({_reason(error)}); make it readable again, or start without it"
+            f"{shown(path)} cannot be read ({why_unreadable(error)}); make it readable again, or start without it"
         )
-    return DataError(f"{shown(path)} is not a readable image ({_reason(error)}); replace or remove it, or {BY_CODE}")
+    return DataError(
+        f"{shown(path)} is not a readable image ({why_unreadable(error)}); replace or remove it, or {BY_CODE}"
+    )
 
 
 # --- looking ------------------------------------------------------------------------------------
@@ -307,12 +314,13 @@ def _refusal(root: Path, errors: list[tuple[File, Exception]], count: int) -> Da
         return unreadable(root / first.path, error)
     others = ", ".join(shown(file.path) for file, _ in errors[1:3]) + (", ..." if len(errors) > 3 else "")
     return DataError(
-        f"{shown(root / first.path)} is not a readable image ({_reason(error)}), nor are {len(errors) - 1:,} more of "
-        f"{count:,}, {others}; make them readable, replace or remove them, or {BY_CODE}"
+        f"{shown(root / first.path)} is not a readable image ({why_unreadable(error)}), nor are "
+        f"{len(errors) - 1:,} more of {count:,}, {others}; make them readable, replace or remove them, or {BY_CODE}"
     )
 
 
-def _reason(error: Exception) -> str:
+def why_unreadable(error: Exception) -> str:
+    """The error of a reader as a clause."""
     if isinstance(error, PIL.UnidentifiedImageError):
         return "Pillow does not know its content"
     return error.strerror if isinstance(error, OSError) and error.strerror else reason_of(error)

@@ -324,11 +324,23 @@ class FolderSource(Source):
         file, frames = self.pictures[indices[0]].file, [self.pictures[index].frame for index in indices]
         path, scales = self._common.root / file.path, self._common.scales
         try:
-            if file.reader == PILLOW:
-                return [decode(path, self.sample_shape, scales)]
-            return medical.decode(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
+            return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
         except Exception as error:  # The decoders raise many kinds.
             raise unreadable(path, error) from None
+
+
+def decode_file(
+    path: Path,
+    reader: str,
+    frames: list[int],
+    sample_shape: tuple[int, ...],
+    scales: dict[str, Scale],
+    reading: Reading,
+) -> list[np.ndarray]:
+    """Frames of a file of any format, each as uint8 `sample_shape`. Raises Exception: of any kind, as readers do."""
+    if reader == PILLOW:
+        return [decode(path, sample_shape, scales)]
+    return medical.decode(path, reader, frames, sample_shape, scales, reading)
 
 
 def _content(pictures: Sequence[Picture], classes: Sequence[str], files: dict[File, Facts]) -> bytes:

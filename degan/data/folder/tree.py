@@ -11,7 +11,7 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -73,7 +73,7 @@ class Folder:
         name: of the folder, or the label.
         files, folders: the pictures and the sub-folders here, in the order of their normal names.
         broken, lists: the paths of the links to nothing and of the lists of labels, here.
-        has_others: whether there are files here that are no pictures.
+        others: the paths of the files here that are no pictures.
         excluded: the patterns of `data.exclude` that have matched here.
     """
 
@@ -84,11 +84,15 @@ class Folder:
     folders: list[Folder] = field(default_factory=list)
     broken: list[str] = field(default_factory=list)
     lists: list[str] = field(default_factory=list)
-    has_others: bool = False
+    others: list[str] = field(default_factory=list)
     excluded: set[str] = field(default_factory=set)
 
     def __str__(self) -> str:
         return shown(self.root / self.path)
+
+    @property
+    def has_others(self) -> bool:
+        return bool(self.others)
 
     @property
     def has_pictures(self) -> bool:
@@ -125,6 +129,7 @@ def read_tree(
     exclude: Sequence[str] = (),
     path: str = "",
     above: frozenset[tuple[int, int]] = frozenset(),
+    failed: Callable[[str, DataError], None] | None = None,
 ) -> Folder:
     """A folder with all pictures below; what is no picture goes into `left_out`.
 
@@ -132,6 +137,7 @@ def read_tree(
         exclude: patterns of the files and folders that are not read.
         path: of the folder, relative to `root`.
         above: device and inode of the folders that contain this one.
+        failed: gets the path and the error of an entry that cannot be read; without it the error is raised.
 
     Raises:
         DataError: a folder or a file cannot be read, or two names differ only in the form of an accent.
@@ -139,8 +145,8 @@ def read_tree(
     folder = Folder(root, path, os.path.basename(path))
     entries, own_place = _listed(folder)
     above |= {own_place}
-    for entry in entries:
-        inner = os.path.join(path, entry.name)
+
+    def add(entry: os.DirEntry[str], inner: str) -> None:
         if matching := [pattern for pattern in exclude if patterns.matches(pattern, inner)]:
             folder.excluded.update(matching)
             left_out.add(EXCLUDED, inner)
@@ -152,18 +158,33 @@ def read_tree(
         elif (status.st_dev, status.st_ino) in above and stat.S_ISDIR(status.st_mode):
             left_out.add("link to a folder that contains the link", inner)
         elif stat.S_ISDIR(status.st_mode):
-            folder.folders.append(read_tree(root, left_out, exclude, inner, above))
+            folder.folders.append(read_tree(root, left_out, exclude, inner, above, failed))
         elif not stat.S_ISREG(status.st_mode):
             left_out.add("no file (a socket, a pipe or a device)", inner)
         elif reader := _reader(entry):
             folder.files.append(_file(inner, status, reader))
         else:
-            folder.has_others = True
+            folder.others.append(inner)
             if LISTS.fullmatch(entry.name.lower()):
                 folder.lists.append(inner)
             else:
                 left_out.add(_reason(_suffix(entry.name)), inner)
+
+    for entry in entries:
+        inner = os.path.join(path, entry.name)
+        try:
+            add(entry, inner)
+        except DataError as error:
+            if failed is None:
+                raise
+            failed(inner, error)
     return folder
+
+
+def file_at(path: Path) -> File | None:
+    """One file by itself; None if it is no picture. Raises DataError, OSError: it cannot be read."""
+    reader = _reader(path)
+    return None if reader is None else _file(path.name, path.stat(), reader)
 
 
 def names_a_file(path: str) -> bool:
@@ -212,7 +233,7 @@ def _file(path: str, status: os.stat_result, reader: str) -> File:
     return File(path, normal(path), status.st_size, *times, status.st_dev, status.st_ino, reader)
 
 
-def _reader(entry: os.DirEntry[str]) -> str | None:
+def _reader(entry: os.DirEntry[str] | Path) -> str | None:
     """The reader of a file; None if it is no picture."""
     if entry.name.lower().endswith(nifti.SUFFIXES):
         return NIFTI
@@ -221,25 +242,25 @@ def _reader(entry: os.DirEntry[str]) -> str | None:
     # Archives name DICOM files by numbers, or by UIDs with dots.
     if not names_a_file(entry.name):
         try:
-            with open(entry.path, "rb") as stream:
+            with open(os.fspath(entry), "rb") as stream:
                 if dicom.begins_like(stream.read(132)):
                     return DICOM
         except OSError as error:
             if not _suffix(entry.name):
-                raise _denied(entry.path, error, "read") from None
+                raise _denied(os.fspath(entry), error, "read") from None
     return PILLOW if _is_picture(entry) else None
 
 
-def _is_picture(entry: os.DirEntry[str]) -> bool:
+def _is_picture(entry: os.DirEntry[str] | Path) -> bool:
     if suffix := _suffix(entry.name):
         kind = Image.registered_extensions().get(suffix)
         return kind in _FORMATS and kind in Image.OPEN
     try:
-        with Image.open(entry.path) as image:
+        with Image.open(os.fspath(entry)) as image:
             return image.format in _FORMATS
     except OSError as error:
         if error.errno is not None:
-            raise _denied(entry.path, error, "read") from None
+            raise _denied(os.fspath(entry), error, "read") from None
         return False  # Pillow's own OSErrors have no number.
     except Image.DecompressionBombError:
         return True  # A picture, which the look at it refuses with its reason.

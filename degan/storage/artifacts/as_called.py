@@ -1,27 +1,30 @@
-"""A custom model for export. Only its loss knows how to call it, so one call on a test batch is observed."""
+"""A custom model as a function of tensors. Only its loss knows how to call it, so that call is observed."""
 
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
+from torch.utils._pytree import keystr, tree_flatten, tree_flatten_with_path, tree_leaves, tree_unflatten
 
 from degan.data.sources import load
 from degan.errors import UsageError
+from degan.storage.artifacts.description import Input
 from degan.storage.artifacts.saved import Saved
 from degan.training import task
 from degan.training.random_generators import CPU
 
 SAMPLES = 5
+OUTPUTS = "outputs"
 
 
 class AsCalled(nn.Module):
     """A model as a function of the tensors of one call, in their order; all other arguments stay as they were there.
 
-    Its result is the model's `logits`, or else the first tensor of its outputs that is no scalar.
+    Its result is `main_output`.
 
     Attributes:
         inputs: the tensors of that call by name.
@@ -42,24 +45,85 @@ class AsCalled(nn.Module):
         self.inputs = {names[place]: self._leaves[place].detach() for place in self._places}
 
     def forward(self, *tensors: torch.Tensor) -> torch.Tensor:
+        return main_output(self.whole(*tensors))
+
+    def whole(self, *tensors: torch.Tensor) -> Any:
+        """All that the model returns."""
         given = dict(zip(self._places, tensors, strict=True))
         leaves = [given.get(place, leaf) for place, leaf in enumerate(self._leaves)]
         arguments, named = tree_unflatten(leaves, self._structure)
-        outputs = self.network(*arguments, **named)
-        found = [one for one in tree_leaves(getattr(outputs, "logits", outputs)) if isinstance(one, torch.Tensor)]
-        return next((one for one in found if one.dim()), found[0])
+        return self.network(*arguments, **named)
 
 
-def as_called(saved: Saved) -> AsCalled:
-    """The network of a checkpoint as its loss calls it. Raises UsageError: there is no data, or no such call."""
-    settings, network, calls = saved.settings, saved.network, []
+def main_output(outputs: Any) -> torch.Tensor:
+    """A model's `logits`, or else the first tensor of its outputs that is no scalar. Raises UsageError."""
+    found = [one for one in tree_leaves(getattr(outputs, "logits", outputs)) if isinstance(one, torch.Tensor)]
+    if not found:
+        raise UsageError(f"your model returns a {type(outputs).__name__}; return a tensor, or a tuple or dict of them")
+    return next((one for one in found if one.dim()), found[0])
+
+
+def named_outputs(outputs: Any) -> dict[str, torch.Tensor]:
+    """`main_output` as `outputs`, and the other tensors as `outputs_1` or `outputs_KEY`. Raises UsageError."""
+    main = main_output(outputs)
+    named = {OUTPUTS: main}
+    for path, leaf in tree_flatten_with_path(outputs)[0]:
+        if isinstance(leaf, torch.Tensor) and leaf is not main:
+            named["_".join([OUTPUTS, *(keystr((key,)).strip("[].'") for key in path)])] = leaf
+    return named
+
+
+class _CalledError(UsageError):
+    """Ends a loss at its first call of the model. `user_code.call` lets a UsageError pass."""
+
+
+def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: Any) -> AsCalled:
+    """The first call of the model by a loss, which then goes no further: the targets may be missing.
+
+    Raises:
+        UsageError: the loss fails before that call, or makes none.
+    """
+    calls = []
+
+    def stop(_: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        calls.append((arguments, named))
+        raise _CalledError
+
+    with network.register_forward_pre_hook(stop, with_kwargs=True, prepend=True):
+        try:
+            step(network, batch)
+        except _CalledError:
+            return AsCalled(network, *calls[0]).eval()
+    raise UsageError(
+        "your loss does not call model(...), so its inputs are unknown; call it there, or export the tensors alone, "
+        "to a file that ends with .safetensors"
+    )
+
+
+def tensors_of(batch: Any) -> list[torch.Tensor]:
+    """The tensors of a batch, as `Input.of_batch` counts them."""
+    plain = dict(batch) if hasattr(batch, "keys") else batch
+    return [leaf for leaf in tree_leaves(plain) if isinstance(leaf, torch.Tensor)]
+
+
+def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
+    """The network of a checkpoint as its loss calls it, and its inputs. Raises UsageError: no data, or no such call."""
+    settings, network = saved.settings, saved.network
     step = task.task_of(settings, network, saved.sample_shape).step
     test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
     batch = task.on_device(test.batch(range(min(SAMPLES, len(test)))), not saved.sample_shape, CPU)
-    with network.register_forward_pre_hook(lambda _, *call: calls.append(call), with_kwargs=True):
-        step(network, batch)
-    if not calls:
-        raise UsageError(
-            "your loss does not call model(...), so its inputs are unknown; use a file that ends with .safetensors"
-        )
-    return AsCalled(network, *calls[0]).eval()
+
+    given = [(one, one._version) for one in tensors_of(batch)]
+    called = observed(step, network, batch)
+
+    def place_of(tensor: torch.Tensor) -> int | None:
+        """Equal values prove nothing: a loss may clamp or replace others than these."""
+        same = (tensor.is_set_to(one) and one._version == version for one, version in given)
+        return next((place for place, is_same in enumerate(same) if is_same), None)
+
+    return called, tuple(input_of(name, one, place_of(one)) for name, one in called.inputs.items())
+
+
+def input_of(name: str, tensor: torch.Tensor, of_batch: int | None = 0) -> Input:
+    """The description of an input with a batch like this one."""
+    return Input(name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape[1:]), of_batch)

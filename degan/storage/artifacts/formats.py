@@ -3,7 +3,7 @@
 The file's answers are compared with those of the network. Only then the file has its name.
 
 Each format holds the metadata, texts by name: safetensors in its header, ONNX in `metadata_props`, and TorchScript as
-extra files.
+extra files. `degan.storage.artifacts.model_file` reads them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from __future__ import annotations
 import copy
 import inspect
 import io
+import json
 import sys
 import warnings
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -22,6 +24,8 @@ from safetensors.torch import load, save
 from torch import nn
 
 from degan.errors import UsageError
+from degan.storage.artifacts import model_file
+from degan.storage.artifacts.as_called import AsCalled
 from degan.utils.atomic import write_whole
 
 # The largest difference that rounding can make.
@@ -125,10 +129,24 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
 
 def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     traced = torch.jit.trace(network, tuple(inputs.values()))
-    # torch's own files tell no reason where they cannot be written.
-    content = io.BytesIO()
-    torch.jit.save(traced, content, _extra_files=dict(metadata))
-    file.write_bytes(content.getvalue())
+    # A custom model's tensors have the names of the model, without its wrapper.
+    tensors = (network.network if isinstance(network, AsCalled) else network).state_dict()
+    index = model_file.index_of(tensors)
+    extras: dict[str, str | bytes] = {**metadata, model_file.TENSORS: json.dumps(index)}
+
+    def saved() -> io.BytesIO:
+        # torch's own files tell no reason where they cannot be written.
+        content = io.BytesIO()
+        torch.jit.save(traced, content, _extra_files=extras)
+        return content
+
+    content = saved()
+    with zipfile.ZipFile(content) as archive:
+        present = model_file.entries_of(archive)
+    # A view, or a tensor that the trace does not use, is no entry by itself.
+    missing = {digest: name for name, (digest, _, _) in index.items() if digest not in present}
+    extras |= {f"tensor-{digest}": model_file.bytes_of(tensors[name]) for digest, name in missing.items()}
+    file.write_bytes((saved() if missing else content).getvalue())
     return torch.as_tensor(traced(*inputs.values()))
 
 

@@ -1,0 +1,258 @@
+"""The card beside an export: what the model takes and gives, how it was trained, and its figures with intervals.
+
+The figures are measured on the exported weights where the test data of the training is here. Otherwise they are those
+that the run has recorded for this very model. The card leaves the site with the file, so it has no path, no address and
+no name of a site.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from degan.data.custom.sample import in_words
+from degan.data.preprocessing import EIGHT_BITS
+from degan.data.sources import prepare
+from degan.errors import UsageError
+from degan.metrics import intervals
+from degan.metrics.intervals import Bounds
+from degan.metrics.paired import LEAST_PATIENTS
+from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.reports import verdict_text
+from degan.reports.text import many
+from degan.storage.artifacts.description import Description
+from degan.storage.artifacts.saved import Saved
+from degan.storage.runs import metrics, sites, verdict
+from degan.storage.runs.environment import version_of
+from degan.storage.runs.folder import METRICS
+from degan.storage.runs.lines import read_lines
+from degan.storage.runs.records import number, whole
+
+_MOST_CLASSES = 30
+_RESAMPLING_S = 60.0
+_OUTPUTS = {
+    "logits": "one logit for each class; their softmax is the probabilities",
+    "probabilities": "one probability for each class",
+    "sigmoids": "the sigmoid of one logit for each class",
+}
+_HEAD = f"| metric | value | {verdict_text.INTERVAL} |\n| --- | --- | --- |"
+_LIMITS = (
+    "The figures hold for data like the test data; measure the model on your own before you rely on it. "
+    "A model can reveal something of its training data."
+)
+
+
+def path_of(export: Path) -> Path:
+    return export.with_name(f"{export.name}.md")
+
+
+def text(saved: Saved, described: Description, run: Path) -> str:
+    """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
+    kind = "Custom model" if described.kind == "model" else described.kind.capitalize()
+    blocks = [
+        f"# {kind}",
+        "## Use",
+        "\n".join(f"* {line}" for line in _use(described)),
+        "## Training",
+        "\n".join(f"* {line}" for line in _training(saved, described, run)),
+        "## Figures",
+        *_figures(saved, run),
+        _LIMITS,
+    ]
+    return "\n\n".join(blocks) + "\n"
+
+
+def _use(described: Description) -> Iterator[str]:
+    steps = described.preprocessing
+    for one in described.inputs:
+        yield f"Input `{one.name}`: {one.dtype}, {in_words(('n', *one.shape))}."  # type: ignore[arg-type]
+    if described.kind != "generator" and steps.origin == "dataset":
+        yield "The samples come from a custom dataset, whose own preprocessing is not in this file."
+    if described.kind != "generator" and steps.mode and steps.mean is not None:
+        sized = f", its central square resized to {steps.size} pixels ({steps.resize})" if steps.size else ""
+        yield f"An image is converted to {steps.mode}{sized}, and scaled by (pixels - {steps.mean}) / {steps.std}."
+    if wide := {kind: scale for kind, scale in steps.scales.items() if kind != EIGHT_BITS}:
+        yield f"Black and white in data of more than 8 bits: {'; '.join(f'{a}, {b}' for a, b in wide.items())}."
+    if described.outputs in _OUTPUTS:
+        yield f"Output: {_OUTPUTS[described.outputs]}."
+    elif described.kind == "generator":
+        yield f"Output: samples of {in_words(described.sample_shape)}."
+    if names := described.class_names:
+        more = f" and {len(names) - _MOST_CLASSES:,} more" * (len(names) > _MOST_CLASSES)
+        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MOST_CLASSES]))}{more}."
+    elif described.kind == "classifier":
+        yield f"The run does not record the names of its {described.classes:,} classes."
+    yield "The file's metadata `degan` has all of this as JSON."
+
+
+def _training(saved: Saved, described: Description, run: Path) -> Iterator[str]:
+    training, settings = described.training, saved.settings
+    network = (settings.classifier or settings.gan).__struct_config__.tag
+    chosen = f" On its validation data the site has chosen: {saved.chosen}." * bool(saved.chosen)
+    yield f"This is {training}; the network is `{network}`.{chosen}"
+
+    study = sites.read(run)
+    if training.model == "alone" or training.algorithm == "Local" or saved.chosen == "alone":
+        yield "Trained by 1 site, alone."
+    elif study is not None:
+        reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
+        yield (
+            f"Trained with {_escaped(training.algorithm)} in a study of {many(len(study.sites), 'site')}, of which "
+            f"{len(reports):,} have reported that they took part."
+        )
+    elif settings.deals_samples:
+        yield f"Trained with {_escaped(training.algorithm)} by {many(training.workers, 'worker')}, on one dataset."
+    else:
+        count = many(training.workers, "site")
+        yield f"Trained with {_escaped(training.algorithm)} by {count} (as the settings list them), each on its data."
+    if training.untrained:
+        yield f"**Untrained here**, because they stayed at the sites: {_escaped(', '.join(training.untrained))}."
+    elif settings.keep_local:
+        yield f"Trained at this site alone: {_escaped(', '.join(settings.keep_local))}."
+    if settings.init_from:
+        yield "The training began with the weights of an earlier one."
+    yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
+
+
+def _figures(saved: Saved, run: Path) -> Iterator[str]:
+    if not run.is_dir():
+        yield "None here; see the card of the file of which this one is a conversion."
+        return
+    study, is_final = sites.read(run), saved.name in (None, "joint", "best") and saved.mixture is None
+    is_final = is_final and Saved.stored_as(run, saved.name) != "student"
+    measured = [] if study is not None else _measured(saved)
+    if measured:
+        yield from measured
+        found = verdict.read(run / f"w{saved.worker}")
+        if is_final and found is not None and found.overall is not None and found.step == saved.step:
+            yield _against_alone(found.overall)
+        return
+
+    if study is not None:
+        reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
+        recorded = {f"site {worker + 1}": list(one.metrics.values()) for worker, one in reports.items()}
+        verdicts = {f"site {worker + 1}": one.verdict for worker, one in reports.items()}
+    else:
+        lines = read_lines(run / METRICS) if is_final and (run / METRICS).is_file() else []
+        recorded = {"this worker": [line for line in lines if line.get("worker") == saved.worker]}
+        verdicts = {"this worker": verdict.read(run / f"w{saved.worker}") if is_final else None}
+
+    blocks = []
+    for who, lines in recorded.items():
+        # A resumed run may have measured a step twice.
+        of_step = {metrics.name_in(line): line for line in lines if line.get("step") == saved.step}
+        if rows := [_recorded(name, of_step[name]) for name in metrics.shown(of_step) if _has_value(of_step[name])]:
+            blocks += [f"As recorded by {who}, on its test data:", "\n".join([_HEAD, *rows])]
+        found = verdicts[who]
+        if found is not None and found.overall is not None and found.step == saved.step:
+            blocks.append(f"At {who}: {_against_alone(found.overall)}")
+    yield from blocks or ["None: the run has recorded none for this model, and its test data is not here."]
+    if blocks:
+        yield "Recorded figures have an interval only for an accuracy; it counts all cases of a patient as one."
+
+
+def _measured(saved: Saved) -> list[str]:
+    """The paragraphs of an evaluation on the test part; none where that is not here, or is not the training's."""
+    settings = saved.settings
+    if settings.classifier is None:
+        return []
+    settings = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, download=False))
+    try:
+        evaluator = TaskEvaluator(settings)
+        if saved.data_digest != prepare(settings.data).digest or not len(evaluator.test):
+            return []
+        rows = evaluator.rows(saved.network, evaluator.test, for_interval=True)
+        with evaluator.isolated(saved.network):
+            table = list(_rows(rows))
+    except (UsageError, ValueError, OSError):
+        return []
+
+    counts, whose = rows.cases.counts, "the dataset" if settings.deals_samples else "this site"
+    of_patients = f" of {many(counts['patients'], 'patient')}" * (counts["patients"] != counts["cases"])
+    paragraphs = [f"On {many(counts['cases'], 'test case')}{of_patients} of {whose}:", "\n".join([_HEAD, *table])]
+    if rows.answers is not None:
+        commonest = np.bincount(rows.answers.labels).max() / len(rows.cases)
+        paragraphs.append(f"Always answering the commonest class would have an accuracy of {commonest:.1%}.")
+    if any(row.endswith("| none |") for row in table):
+        paragraphs.append(
+            f"An interval needs {LEAST_PATIENTS} or more patients, a figure that varies among them, and at most a "
+            "minute of resampling."
+        )
+    return paragraphs
+
+
+def _rows(rows: Rows) -> Iterator[str]:
+    patients = rows.cases.patients
+    for name, statistic in rows.statistics.items():
+        kind = metrics.kind_of(name)
+        title = _escaped(kind.word) + " (a mean of batches)" * isinstance(statistic, BatchMean)
+        bounds = _bounds(statistic, patients)
+        if bounds is not None and not metrics.is_custom(name):
+            bounds = max(bounds[0], 0.0), min(bounds[1], 1.0 if kind.better == "higher" else math.inf)
+        yield _row(title, statistic.value, bounds, kind.unit == "share")
+
+    answers, classes = rows.answers, rows.cases.source.classes
+    for label, name in enumerate(classes) if answers is not None and len(classes) <= _MOST_CLASSES else ():
+        assert answers is not None, "a classifier has answers"
+        values = answers.is_right[answers.labels == label].astype(np.float64)
+        if len(values):
+            bounds = intervals.of_mean(values, patients[answers.labels == label])
+            yield _row(f"accuracy on {_escaped(name)} ({many(len(values), 'case')})", values.mean(), bounds, True)
+
+
+def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
+    """None too where resampling takes too long: a metric may run the model each time."""
+    if not isinstance(statistic, WholeSet):
+        return intervals.of(statistic, patients)
+    deadline_s, on = time.monotonic() + _RESAMPLING_S, statistic.on
+
+    def in_time(places: np.ndarray) -> float:
+        if time.monotonic() > deadline_s:
+            raise TimeoutError
+        return on(places)
+
+    try:
+        return intervals.of(dataclasses.replace(statistic, on=in_time), patients)
+    except TimeoutError:
+        return None
+
+
+def _has_value(line: Mapping[str, Any]) -> bool:
+    return number(line.get("value")) is not None
+
+
+def _recorded(name: str, line: Mapping[str, Any]) -> str:
+    kind, value = metrics.kind_of(name), float(line["value"])
+    cases, patients = whole(line.get("cases")), whole(line.get("patients"))
+    bounds = intervals.of_share(value, patients) if name == "accuracy" and patients and 0 <= value <= 1 else None
+    title = _escaped(kind.word) + (f" ({many(cases, 'case')})" if cases else "")
+    return _row(title + " (a mean of batches)" * bool(line.get("mean_of_batches")), value, bounds, kind.unit == "share")
+
+
+def _row(title: str, value: float, bounds: Bounds | None, is_share: bool) -> str:
+    shown = "{:.1%}".format if is_share else "{:.4g}".format
+    interval = "none" if bounds is None else " to ".join(map(shown, bounds))
+    return f"| {title} | {shown(value) if math.isfinite(value) else 'undefined'} | {interval} |"
+
+
+def _against_alone(each: verdict.Comparison) -> str:
+    alone, together = (verdict_text.value(each, one) for one in (each.alone, each.together))
+    return (
+        f"Training together was {verdict_text.WORDS[each.outcome]}: {_escaped(verdict_text.word(each))} {alone} alone, "
+        f"{together} together ({verdict_text.change(each)}{'' if each.metric else ' points'}, {verdict_text.INTERVAL} "
+        f"{verdict_text.interval(each)})."
+    )
+
+
+def _escaped(text: str) -> str:
+    """The user's text, of which no link, tag or cell comes."""
+    return re.sub(r"([\\`*\[\]<>|&])", r"\\\1", "".join(one if one.isprintable() else " " for one in text))

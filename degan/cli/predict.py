@@ -1,0 +1,64 @@
+"""`python -m degan.predict RUN_OR_FILE INPUT --out predictions.csv`: apply a trained model to new data.
+
+The exit code is 0 if any sample has a prediction. Each file without one is named on standard error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from degan import user_code
+from degan.storage.runs import model_names
+from degan.utils import console
+
+
+def main(argv: list[str]) -> int:
+    """Predict; returns 0, or 2 with one line when the user has to fix something."""
+    return console.run("degan.predict", lambda: _predict(_parser().parse_args(argv)))
+
+
+def _parser() -> console.Parser:
+    parser = console.Parser(prog="python -m degan.predict", description="Apply a trained model to new data.")
+    parser.add_argument("run", metavar="RUN_OR_FILE", type=Path, help="a run folder, or a file of degan export")
+    parser.add_argument(
+        "inputs", metavar="INPUT", type=Path, nargs="+", help="image, DICOM, NIfTI or .npz files, or folders of them"
+    )
+    parser.add_argument(
+        "--out", metavar="FILE", type=Path, required=True, help="FILE.csv for a classifier, FILE.npz for any model"
+    )
+    user_code.add_option(parser)
+    parser.add_argument(
+        "--worker", type=int, metavar="N", help="use this worker's model (default: the first that has one)"
+    )
+    model_names.add_option(parser)
+    parser.add_argument("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1, ... (default: auto)")
+    parser.add_argument(
+        "--window",
+        type=float,
+        nargs=2,
+        metavar=("LOW", "HIGH"),
+        help="black and white in data of more than 8 bits (default: as in training)",
+    )
+    parser.add_argument(
+        "--as-samples", action="store_true", help="INPUT holds samples as your dataset gives them; do not call it"
+    )
+    return parser
+
+
+def _predict(words: argparse.Namespace) -> int:
+    # Torch takes seconds to load; a mistyped option is reported before that.
+    from degan.data.names import shown
+    from degan.prediction.run import Request, predict
+
+    request = Request(
+        words.run, words.inputs, words.out, words.worker, words.model, words.device, words.window, words.as_samples
+    )
+    result = predict(request, keeps_answers=False)
+    for line in [*result.notes, *(f"no prediction for {shown(name)}: {why}" for name, why in result.failed.items())]:
+        print(f"degan.predict: {line}", file=sys.stderr)
+
+    lacking = f"; {len(result.failed):,} could not be predicted" * bool(result.failed)
+    print(f"{result.count:,} prediction{'s' * (result.count != 1)} of {result.training} in {words.out}{lacking}")
+    return 0

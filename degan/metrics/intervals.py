@@ -1,0 +1,78 @@
+"""The 95% interval of one model's metric, in which each patient counts once. `paired` has that of a difference.
+
+| metric | interval |
+| --- | --- |
+| a share of cases | Wilson's, for the number of independent cases that has the variance between the patients |
+| any other mean | the t interval of the patients' sums |
+| any other function | the percentile interval over resampled patients, widened to the t interval of their deviation |
+
+Source of the first: Korn and Graubard, "Confidence Intervals for Proportions with Small Expected Number of Positive
+Counts Estimated from Survey Data" (1998), for the effective number of cases.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from scipy.special import ndtri, stdtrit
+
+from degan.metrics.paired import LEAST_PATIENTS, RESAMPLES
+from degan.metrics.rows import PerCase, Statistic, WholeSet
+from degan.storage.runs.verdict import CONFIDENCE
+
+_UPPER = (1 + CONFIDENCE) / 2
+_MOST_UNDEFINED = 0.05
+_SEED = 1031
+
+Bounds = tuple[float, float]
+
+
+def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
+    """None where the cases give no interval: too few patients, a mean of batches, or one value in all resamples."""
+    if isinstance(statistic, PerCase):
+        is_kept = ~np.isnan(statistic.values)
+        return of_mean(statistic.values[is_kept], patients[is_kept])
+    return _of_whole(statistic, patients) if isinstance(statistic, WholeSet) else None
+
+
+def of_share(share: float, cases: float) -> Bounds:
+    """Wilson's interval of a share of independent cases."""
+    square = float(ndtri(_UPPER)) ** 2
+    centre = (share * cases + square / 2) / (cases + square)
+    margin = math.sqrt(square * (share * (1 - share) * cases + square / 4)) / (cases + square)
+    return max(0.0, centre - margin), min(1.0, centre + margin)
+
+
+def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
+    """The interval of the mean of float64 (n,); None as in `of`."""
+    _, patient = np.unique(patients, return_inverse=True)
+    sums, sizes = np.bincount(patient, values), np.bincount(patient)
+    if len(sizes) < LEAST_PATIENTS or not np.isfinite(values).all():
+        return None
+    mean, count = float(values.mean()), len(sizes)
+    variance = float(np.square(sums - sizes * mean).sum()) / len(values) ** 2 * count / (count - 1)
+    quantile = float(stdtrit(count - 1, _UPPER))
+
+    if not np.isin(values, (0, 1)).all():
+        return (mean - quantile * math.sqrt(variance), mean + quantile * math.sqrt(variance)) if variance else None
+    if count == len(values):
+        return of_share(mean, count)
+    # Without a variance, all cases of a patient may be one.
+    effective = mean * (1 - mean) / variance if variance else len(values) ** 2 / float(np.square(sizes).sum())
+    return of_share(mean, min(effective, len(values)) * (float(ndtri(_UPPER)) / quantile) ** 2)
+
+
+def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
+    _, patient = np.unique(patients, return_inverse=True)
+    count, everybody, random = int(patient.max()) + 1, np.arange(len(patient)), np.random.default_rng(_SEED)
+    if count < LEAST_PATIENTS or not math.isfinite(statistic.value):
+        return None
+    weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
+    resampled = np.array([statistic.on(np.repeat(everybody, times[patient])) for times in weights])
+    finite = resampled[np.isfinite(resampled)]
+    if len(finite) < (1 - _MOST_UNDEFINED) * RESAMPLES or finite.min() == finite.max():
+        return None
+    low, high = np.quantile(finite, [1 - _UPPER, _UPPER]).tolist()
+    margin = float(stdtrit(count - 1, _UPPER) * finite.std()) * math.sqrt(count / (count - 1))
+    return min(low, statistic.value - margin), max(high, statistic.value + margin)

@@ -1,0 +1,262 @@
+"""The inputs of a prediction, sample by sample: files, folders and arrays, or what the user's `dataset(root)` reads.
+
+What cannot be read is kept with its reason, and ends nothing else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from degan import user_code
+from degan.data import array_files
+from degan.data.array_files import StoredArray
+from degan.data.custom import given, raw, valid_part
+from degan.data.custom.raw_parts import items_of
+from degan.data.data_set import PARTS
+from degan.data.dataset_summary import LeftOut
+from degan.data.declared import class_among
+from degan.data.folder import tree
+from degan.data.folder.check import why_unreadable
+from degan.data.folder.tree import File
+from degan.data.names import few, shown
+from degan.data.npz_arrays import kind_of_key
+from degan.errors import DataError, UsageError
+from degan.prediction.samples import BY_DATASET, Preprocessor
+from degan.settings.schema.data import NONE
+from degan.storage.artifacts.description import Description
+
+_AS_SAMPLES = "with --as-samples degan reads the files itself, as samples that your dataset would give"
+
+
+class Arguments(dict[str, torch.Tensor]):
+    """The inputs of a custom model by their names, for one sample; neither a dataset nor a loss has seen them."""
+
+
+class Parameters(NamedTuple):
+    """The names of a custom model's inputs."""
+
+    required: tuple[str, ...]
+    optional: tuple[str, ...] = ()
+
+
+class _Listed(NamedTuple):
+    """A file; `image` is None for one of arrays."""
+
+    name: str
+    path: Path
+    image: File | None
+
+
+# The name of a sample, and the sample: a tensor, `Arguments`, or an item of a raw dataset.
+Named = Iterator[tuple[str, Any]]
+
+
+class Inputs:
+    """The samples of some paths for one model.
+
+    Attributes:
+        failed: by name, why a file or a sample has no prediction.
+        remarks, left_out: as of `Preprocessor`.
+        notes: sentences about the inputs as a whole.
+        done: the share that has been read, from 0 to 1.
+    """
+
+    def __init__(self, described: Description, parameters: Callable[[], Parameters]) -> None:
+        self.failed: dict[str, str] = {}
+        self.remarks, self.left_out, self.notes, self.done = LeftOut(), LeftOut(), list[str](), 0.0
+        self._described, self._parameters = described, parameters
+        self._preprocessor = Preprocessor(described, self.remarks, self.left_out)
+
+    @contextlib.contextmanager
+    def _trying(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except MemoryError:
+            self.failed[name] = "it does not fit into the memory"
+        except Exception as error:  # The readers raise many kinds.
+            is_ours = isinstance(error, UsageError)
+            reason = str(error).partition("\n")[0] if is_ours else f"it cannot be read ({why_unreadable(error)})"
+            self.failed[name] = reason.removeprefix("data.root has ")
+
+    def _in_turn(self, things: Sequence[Any]) -> Iterator[Any]:
+        for number, thing in enumerate(things):
+            self.done = number / len(things)
+            yield thing
+
+    # --- files ----------------------------------------------------------------------------------
+
+    def of_paths(self, paths: Sequence[Path], out: Path | None) -> Named:
+        """The samples of files, and of all files below folders, but `out`. Raises DataError: there is no such file."""
+        listed = [one for path in paths for one in self._listed(path, has_prefix=len(paths) > 1)]
+        written = None if out is None else out.resolve()
+        listed = [one for one in listed if one.image is not None or one.path.resolve() != written]
+        if not listed and not self.failed:
+            others = "".join(f" ({reason}: {example})" for reason, (_, example) in list(self.left_out.items())[:1])
+            is_custom = self._described.preprocessing.origin == "dataset"
+            raise DataError(
+                f"{few(list(map(str, paths)))} has no images and no arrays{others}; name image, DICOM, NIfTI or .npz "
+                f"files, or a folder of them{f', or {BY_DATASET}' * is_custom}"
+            )
+        for one in self._in_turn(listed):
+            with self._trying(one.name):
+                if one.image is None:
+                    yield from self._of_arrays(one.name, array_files.arrays_in(one.path), 1 / len(listed))
+                else:
+                    for frame, sample in self._preprocessor.of_file(one.path, one.image, one.name):
+                        yield _joined(one.name, frame), sample
+
+    def _listed(self, path: Path, has_prefix: bool) -> list[_Listed]:
+        if not path.is_dir():
+            name = str(path) if has_prefix else path.name
+            if _has_arrays(name):
+                return [_Listed(name, path, None)]
+            with self._trying(name):
+                if not path.is_file() or (image := tree.file_at(path)) is None:
+                    is_custom = self._described.preprocessing.origin == "dataset"
+                    raise DataError(
+                        "it is no image, DICOM, NIfTI or .npz file" + f"; for a table, {BY_DATASET}" * is_custom
+                    )
+                return [_Listed(name, path, image)]
+            return []
+
+        def named(inner: str) -> str:
+            return os.path.join(path, inner) if has_prefix else inner
+
+        def fail(inner: str, error: DataError) -> None:
+            self.failed[named(inner)] = str(error).partition("; ")[0]
+
+        root, found = tree.read_tree(path, LeftOut(), failed=fail), []
+        for folder in root.walk():
+            found += [_Listed(named(one.path), path / one.path, one) for one in folder.files]
+            found += [_Listed(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
+            self.left_out.add("no image", *(named(one) for one in folder.others if not _has_arrays(one)))
+            self.failed |= {named(one): "it is a link to nothing" for one in folder.broken}
+        self._note_other_classes(root)
+        return found
+
+    def _note_other_classes(self, root: tree.Folder) -> None:
+        """Say so where folders beside those of the model's classes have other names."""
+        classes, data, unknown = self._described.class_names, self._described.experiment().data, []
+        for folder in root.walk() if self._described.kind == "classifier" else ():
+            others = [one.name for one in folder.filled if class_among(classes, shown(one.name), data) is None]
+            unknown += others if len(others) < len(folder.filled) else []
+        if unknown:
+            self.notes.append(
+                f"the model has no class {few(list(dict.fromkeys(unknown)))}; these images get one of its classes too"
+            )
+
+    # --- arrays ---------------------------------------------------------------------------------
+
+    def of_memory(self, arrays: Mapping[str, np.ndarray]) -> Named:
+        """The samples of arrays by key, as if they were those of a file."""
+        with self._trying("array"):
+            yield from self._of_arrays("array", {key: _InMemory(key, one) for key, one in arrays.items()}, 1.0)
+
+    def _of_arrays(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> Named:
+        if not self._described.sample_shape:
+            yield from self._as_arguments(name, arrays, share)
+            return
+        chosen = _of_samples(arrays, least_axes=3 if len(self._described.sample_shape) == 3 else 2)
+        for array in chosen:
+            self._preprocessor.check_array(array)
+        for array in chosen:
+            for number, row in enumerate(array.rows()):
+                self.done += share / len(chosen) / array.shape[0]
+                place = f"{array.key}/{number}" if len(chosen) > 1 else str(number)
+                with self._trying(of_row := _joined(name, place)):
+                    for frame, sample in self._preprocessor.of_row(row, of_row):
+                        yield f"{of_row}/{frame}" if frame else of_row, sample
+
+    def _as_arguments(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> Named:
+        required, optional = self._parameters()
+        chosen = {key: arrays[key] for key in (*required, *optional) if key in arrays}
+        if not chosen and len(required) == 1 and len(found := _of_samples(arrays, least_axes=1)) == 1:
+            chosen = {required[0]: found[0]}
+        lengths = {array.shape[:1] for array in chosen.values()}
+        if not chosen.keys() >= set(required) or len(lengths) != 1 or lengths & {(), (0,)}:
+            raise DataError(
+                f"it has the arrays {few(list(arrays))}; expected the model's inputs, {few(required or optional)}, "
+                "each with one row for each sample"
+            )
+        note = "the arrays go to the model as they are; scale them as your dataset and your loss do"
+        self.notes += [note] * (note not in self.notes)
+        ((count,),) = lengths
+        for number, rows in enumerate(zip(*(array.rows() for array in chosen.values()), strict=True)):
+            self.done += share / count
+            yield _joined(name, str(number)), Arguments(zip(chosen, map(torch.tensor, rows), strict=True))
+
+    # --- the user's dataset ---------------------------------------------------------------------
+
+    def of_dataset(self, make: user_code.Maker, paths: Sequence[Path], has_prefix: bool) -> Named:
+        """The samples of all parts that `dataset(root)` gives for each path. Raises UsageError: it fails."""
+        for path in paths:
+            name = str(path) if has_prefix else path.resolve().name
+            try:
+                parts = self._parts(make, str(path))
+            except UsageError as error:
+                first, _, rest = str(error).partition("\n")
+                raise UsageError(f"{shown(path)}: {first}; {_AS_SAMPLES}" + f"\n{rest}" * bool(rest)) from None
+            places = [(part, number) for part, dataset in parts.items() for number in range(len(dataset))]
+            for part, number in self._in_turn(places):
+                with self._trying(of_item := _joined(name, f"{part}/{number}" if len(parts) > 1 else str(number))):
+                    yield of_item, self._item(parts[part], number, of_item)
+
+    def _parts(self, make: user_code.Maker, root: str) -> dict[str, Any]:
+        """The parts that have samples. Labels are not read, because new data may have none."""
+        unpack = functools.partial(given.datasets_of, column=NONE) if self._described.sample_shape else raw.datasets_of
+        made = make(root, PARTS)
+        if len(made) == 1 and isinstance(made[0], Mapping) and set(made[0]) <= set(given.TESTS):
+            made = [{"train": [], **made[0]}]
+        datasets = [dataset for one in made for dataset in unpack(one)]
+        parts = dict(zip(PARTS, datasets, strict=False))
+        if len(datasets) == 2:
+            parts["valid"] = valid_part.find(made, datasets, lambda part: make.part(part, root), unpack)  # type: ignore[index]
+        filled = {str(part): one for part, one in parts.items() if one is not None and len(one)}
+        if not filled:
+            raise DataError("your dataset finds no samples there")
+        return filled
+
+    def _item(self, dataset: Any, number: int, name: str) -> Any:
+        if not self._described.sample_shape:
+            return user_code.call("dataset", items_of, dataset, [number])[0]
+        item = user_code.call("dataset", dataset.__getitem__, number)
+        return self._preprocessor.of_item(given.parted(item, NONE)[0], name)
+
+
+class _InMemory:
+    """An array with the interface of a `StoredArray`."""
+
+    def __init__(self, key: str, array: np.ndarray) -> None:
+        self.key, self.shape, self.dtype, self._array = key, array.shape, array.dtype, array
+
+    def rows(self) -> Iterable[np.ndarray]:
+        return map(np.asarray, self._array)
+
+
+def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
+    """The arrays with the keys of images, or else the only one that can hold samples. Raises DataError."""
+    named = [array for key, array in arrays.items() if kind_of_key(key) == "images"]
+    others = [one for key, one in arrays.items() if len(one.shape) >= least_axes and kind_of_key(key) is None]
+    chosen = named or (list(arrays.values()) if len(arrays) == 1 else others)
+    if not named and len(chosen) != 1:
+        raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; call the one with the samples images, or x")
+    filled = [array for array in chosen if array.shape[:1] not in ((), (0,))]
+    if not filled:
+        raise DataError("its array has no rows")
+    return filled
+
+
+def _has_arrays(name: str) -> bool:
+    return name.lower().endswith(array_files.SUFFIXES)
+
+
+def _joined(name: str, place: str) -> str:
+    return f"{name}#{place}" if place else name

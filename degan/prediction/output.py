@@ -1,0 +1,120 @@
+"""The answers of a model as a file, written batch by batch.
+
+| file | has |
+| --- | --- |
+| .csv | the columns `file`, `prediction`, and one probability for each class under its name |
+| .npz of a classifier | `files`, `predictions`, `probabilities`, `class_names` |
+| .npz of any other model | `files`, `outputs`, and `outputs_KEY` for further tensors |
+
+Where the outputs of the samples differ in shape, the .npz file has `outputs/0`, `outputs/1` and so on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import tempfile
+import zipfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+from numpy.lib import format as npy
+
+from degan.data.names import shown
+from degan.prediction.predictor import PROBABILITIES, Answers
+
+KINDS = (".csv", ".npz")
+COLUMNS = ("file", "prediction")
+_MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)(?:uary|ruary|ch|il|e|y|ust|t|tember|ober|ember)?"
+# A spreadsheet shows these as they are written.
+_INTEGER = re.compile("0|-?[1-9][0-9]{0,10}")
+# It takes these for a formula, a number, a time, a date, a boolean or an error. The apostrophe marks the others.
+_NO_TEXT = re.compile(
+    r"\s*(?:[=+\-@'\uff1d\uff0b\uff0d\uff20].*|#(?:N/A|\w+[!?]|DIV/0!)|true|false"
+    rf"|[($€£.,]*\d[\d\s.,:/%$€£)-]*(?:e[-+]?\d+|[ap]m)?|(?=.*\d)[\d\s./-]*{_MONTH}[\d\s.,/-]*)\s*",
+    re.IGNORECASE | re.DOTALL,
+)
+
+# The names of some samples, and their answers.
+Batches = Iterable[tuple[Sequence[str], Answers]]
+
+
+def as_text(name: str) -> str:
+    """A name as a cell that a spreadsheet keeps as it is; where it would not, with an apostrophe in front."""
+    name = name if name.isprintable() else shown(name)
+    return f"'{name}" if _NO_TEXT.fullmatch(name) and not _INTEGER.fullmatch(name) else name
+
+
+def _quoted(cell: str) -> str:
+    """Also for a spreadsheet that splits at semicolons."""
+    return '"' + cell.replace('"', '""') + '"' if re.search(r'[",;]|^\s|\s$', cell) else cell
+
+
+def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
+    """Raises OSError."""
+    cells = [_quoted(as_text(name)) for name in classes]
+    titles = [f"'{cell}" if cell in COLUMNS else cell for cell in cells]
+    with open(file, "w", encoding="utf-8", newline="") as table:
+        table.write(",".join([*COLUMNS, *titles]) + "\n")
+        for names, answers in batches:
+            for name, row in zip(names, answers[PROBABILITIES], strict=True):
+                numbers = (f"{value:.8g}" for value in row.tolist())
+                table.write(",".join([_quoted(as_text(name)), cells[row.argmax()], *numbers]) + "\n")
+
+
+def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
+    """The length of an array comes before its values, so these wait in a file beside `file`. Raises OSError."""
+    names: list[str] = []
+    labels: list[int] = []
+    with contextlib.ExitStack() as stack:
+        spools: dict[str, _Spool] = {}
+        for some, answers in batches:
+            names += some
+            labels += answers[PROBABILITIES].argmax(axis=1).tolist() if classes else []
+            for key, array in answers.items():
+                if key not in spools:
+                    spools[key] = _Spool(stack.enter_context(tempfile.TemporaryFile(dir=file.parent)))
+                spools[key].add(array)
+
+        texts = {"files": names}
+        if classes:
+            texts |= {"predictions": [classes[label] for label in labels], "class_names": list(classes)}
+        with zipfile.ZipFile(file, "w") as archive:
+            for key, values in texts.items():
+                with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
+                    npy.write_array(member, np.array(values, dtype=str), allow_pickle=False)
+            for key, spool in spools.items():
+                # The first axis of another output may have been as long as some batches by chance.
+                if spool.rows == len(names):
+                    spool.write(archive, key)
+
+
+class _Spool:
+    """The batches of one array, in a file."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self.rows, self._stream = 0, stream
+        self._forms: list[tuple[tuple[int, ...], np.dtype[np.generic]]] = []
+
+    def add(self, array: np.ndarray) -> None:
+        self._stream.write(array.tobytes())
+        self._forms.append((array.shape, array.dtype))
+        self.rows += len(array)
+
+    def write(self, archive: zipfile.ZipFile, key: str) -> None:
+        self._stream.seek(0)
+        of_rows = [(shape[1:], dtype) for shape, dtype in self._forms for _ in range(shape[0])]
+        if len(set(of_rows)) == 1:
+            shape, dtype = of_rows[0]
+            with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
+                header = {"descr": npy.dtype_to_descr(dtype), "fortran_order": False, "shape": (self.rows, *shape)}
+                npy.write_array_header_1_0(member, header)
+                shutil.copyfileobj(self._stream, member)
+            return
+        for number, (shape, dtype) in enumerate(of_rows):
+            row = np.frombuffer(self._stream.read(int(np.prod(shape)) * dtype.itemsize), dtype).reshape(shape)
+            with archive.open(f"{key}/{number}.npy", "w", force_zip64=True) as member:
+                npy.write_array(member, row, allow_pickle=False)

@@ -1,0 +1,181 @@
+"""A model of a run or of a file, and its answers to batches of samples."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from degan import user_code
+from degan.data.base import Batch, at_once
+from degan.data.custom.raw import RawSource
+from degan.data.custom.raw_parts import RawPart
+from degan.data.custom.sample import in_words
+from degan.data.names import few
+from degan.errors import UsageError
+from degan.prediction.inputs import Arguments, Parameters
+from degan.settings.schema.models import AnyOwn
+from degan.storage.artifacts import description, model_file
+from degan.storage.artifacts.as_called import OUTPUTS, AsCalled, named_outputs, observed, tensors_of
+from degan.storage.artifacts.description import Description
+from degan.storage.artifacts.model_file import OnnxNetwork
+from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.saved import Saved, check_no_choice
+from degan.storage.runs import model_names
+from degan.storage.runs.model_names import Name
+from degan.training import task
+from degan.training.device import pick_device
+from degan.training.random_generators import CPU
+
+PROBABILITIES = "probabilities"
+_BATCH_SIZE = 64
+_NEEDS_LABELS = "your loss gives the labels to the model, and new images have none; call it yourself: degan.load(RUN)"
+
+# By name, arrays with one row for each sample.
+Answers = dict[str, np.ndarray]
+
+
+class Predictor:
+    """A network on its device. An ONNX file takes its inputs on the CPU, whatever its device is."""
+
+    def __init__(self, described: Description, network: nn.Module, device: torch.device) -> None:
+        self.described, self._network, self._device = described, network.to(device), device
+        self._settings = described.experiment()
+        self._has_tried_labels = False
+
+    @classmethod
+    def load(cls, path: Path, worker: int | None, model: Name | None, device_name: str) -> Predictor:
+        """The model of a run folder or of an export. Raises UsageError: there is none, or it predicts nothing."""
+        if not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", device_name):
+            raise UsageError(f"--device {device_name}: expected auto, cpu, or an accelerator such as cuda or cuda:1")
+        device = pick_device(device_name)
+        network: nn.Module
+        if model_file.is_onnx(path):
+            check_no_choice(path, worker, model)
+            is_usable = device_name != "auto" or OnnxNetwork.can_use(device)
+            network = graph = OnnxNetwork(path, device if is_usable else CPU)
+            described, device = graph.described, CPU
+        else:
+            model = model or (None if model_file.is_file(path) else model_names.usual(settings_of(path)))
+            saved = Saved.load(path, worker, model)
+            network, described = (
+                saved.network,
+                description.with_outputs(saved.description, saved.network, is_corrected=True),
+            )
+
+        if described.kind == "generator":
+            raise UsageError(f"{path} has a generator, which predicts nothing; use python -m launch generate")
+        if described.training.untrained:
+            raise UsageError(
+                f"{path} lacks {few(described.training.untrained)}, which stayed at the sites (keep_local); predict "
+                "with the model of a site"
+            )
+        if described.kind == "classifier" and described.outputs == "values":
+            raise UsageError(f"{path}: its last activation gives no probabilities; name the run folder")
+        return cls(described, network, device)
+
+    def use_window(self, window: tuple[float, float]) -> None:
+        """Scale all values of more than 8 bits by this range, whatever the training did."""
+        steps = self.described.preprocessing.with_window(window)
+        self.described = msgspec.structs.replace(self.described, preprocessing=steps)
+
+    @property
+    def batch_size(self) -> int:
+        """A custom network gets no more samples at once than in its training."""
+        shape = self.described.sample_shape
+        is_custom = isinstance(self._settings.classifier, AnyOwn) or not shape
+        return self._settings.data.batch_size if is_custom else at_once(_BATCH_SIZE, shape if len(shape) == 3 else (1,))
+
+    def parameters(self) -> Parameters:
+        """The inputs of a custom model."""
+        if isinstance(self._network, OnnxNetwork):
+            return Parameters(tuple(one.name for one in self.described.inputs))
+        named = self._named_parameters()
+        required = tuple(one.name for one in named if one.default is one.empty)
+        return Parameters(required, tuple(one.name for one in named if one.name not in (*required, "labels")))
+
+    def _named_parameters(self) -> list[inspect.Parameter]:
+        found = inspect.signature(self._network.forward).parameters.values()
+        return [one for one in found if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+
+    @torch.no_grad()
+    def answers(self, samples: Sequence[Any]) -> Answers:
+        """A classifier's `probabilities`, or any other model's `named_outputs`. Raises UsageError."""
+        described = self.described
+        if isinstance(samples[0], Arguments):
+            outputs = self._of_arguments({name: torch.stack([one[name] for one in samples]) for name in samples[0]})
+        elif described.kind == "model":
+            outputs = self._of_batch(samples)
+        else:
+            outputs = user_code.call("classifier", self._network, torch.stack(list(samples)).to(self._device))
+
+        named = {name: one.detach().cpu() for name, one in named_outputs(outputs).items()}
+        if described.kind == "classifier":
+            return {PROBABILITIES: description.probabilities_of(named[OUTPUTS], described.outputs).numpy()}
+        if named[OUTPUTS].shape[:1] != (len(samples),):
+            raise UsageError(
+                f"your model gives {in_words(tuple(named[OUTPUTS].shape)) or 'one number'} for {len(samples)} "
+                "samples; let it return one row for each, or call it yourself: degan.load(RUN)"
+            )
+        return {
+            name: (one.float() if one.dtype == torch.bfloat16 else one).numpy()
+            for name, one in named.items()
+            if one.shape[:1] == (len(samples),)
+        }
+
+    def _of_arguments(self, tensors: dict[str, torch.Tensor]) -> Any:
+        if isinstance(self._network, OnnxNetwork):
+            return self._network(*(tensors[one.name] for one in self.described.inputs))
+        # NumPy's floats are float64 unless somebody says otherwise.
+        dtype = next((one.dtype for one in self._network.parameters() if one.is_floating_point()), torch.float32)
+        named = {
+            name: one.to(self._device, dtype if one.is_floating_point() else None) for name, one in tensors.items()
+        }
+        # Hooks and positional-only parameters expect the first ones by their place.
+        first = [
+            one.name for one in self._named_parameters() if one.default is one.empty and one.kind != one.KEYWORD_ONLY
+        ]
+        arguments = [named.pop(name) for name in first]
+        return user_code.call("model", lambda: self._network(*arguments, **named))
+
+    def _of_batch(self, samples: Sequence[Any]) -> Any:
+        """The outputs of a custom model, whose inputs its loss makes of a batch."""
+        if isinstance(self._network, OnnxNetwork):
+            places = [one.of_batch for one in self.described.inputs]
+            tensors = tensors_of(self._batch(samples, label=0))[: 1 if self.described.sample_shape else None]
+            if any(place is None or place >= len(tensors) for place in places):
+                raise UsageError(
+                    "your loss computes the model's inputs from more than these samples, and an ONNX file does not "
+                    "hold the loss; name the run folder or a .safetensors file, with --code"
+                )
+            return self._network(*(tensors[place or 0] for place in places))
+
+        if self.described.sample_shape and self.described.classes > 1 and not self._has_tried_labels:
+            self._has_tried_labels = True
+            with user_code.same_numbers():
+                one = self._called(samples, label=0).inputs
+            with user_code.same_numbers():
+                other = self._called(samples, label=1).inputs
+            if not all(name in other and torch.equal(one[name], other[name]) for name in one):
+                raise UsageError(_NEEDS_LABELS)
+        called = self._called(samples, label=0)
+        return user_code.call("model", called.whole, *called.inputs.values())
+
+    def _called(self, samples: Sequence[Any], label: int) -> AsCalled:
+        step = task.task_of(self._settings, self._network, self.described.sample_shape).step
+        return observed(step, self._network, self._batch(samples, label))
+
+    def _batch(self, samples: Sequence[Any], label: int) -> Any:
+        """The samples as a loss gets them in training; those of degan's own readers all with one label."""
+        labels, is_raw = torch.full((len(samples),), label), not self.described.sample_shape
+        nothing = np.zeros(0, np.int64)
+        source = RawSource(RawPart([], nothing, nothing), (), ())
+        collated = source.collate(list(samples)) if is_raw else torch.stack(list(samples))
+        return task.on_device(Batch(collated, labels), is_raw, self._device)

@@ -1,0 +1,234 @@
+"""One prediction from its beginning to its end: the body of `degan predict` and of `Run.predict`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from rich.console import Console
+from rich.progress import Progress
+
+from degan import user_code
+from degan.data.custom.given import array_of
+from degan.data.names import shown
+from degan.errors import DataError, UsageError
+from degan.prediction import output
+from degan.prediction.inputs import Arguments, Inputs, Named
+from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
+from degan.storage.artifacts.description import Training
+from degan.storage.runs.model_names import Name
+from degan.utils.atomic import write_whole
+
+# Without a terminal, the progress is a line after so many seconds.
+LINE_S = 10.0
+
+
+@dataclass(frozen=True)
+class Request:
+    """What the user asks for.
+
+    Attributes:
+        model: a run folder or an export.
+        inputs: files and folders; or arrays by their keys.
+        out: None keeps the answers in memory.
+        as_samples: whether degan reads the files itself, although the user's `dataset` takes a root.
+    """
+
+    model: Path
+    inputs: Sequence[Path] | Mapping[str, Any]
+    out: Path | None = None
+    worker: int | None = None
+    name: Name | None = None
+    device: str = "auto"
+    window: Sequence[float] | None = None
+    as_samples: bool = False
+
+
+@dataclass
+class Predictions:
+    """The answers of a model, in the order of `files`.
+
+    Attributes:
+        training: which model has answered.
+        classes: of a classifier, in the order of the columns of `probabilities`; else empty.
+        files: the name of each sample: `a.png`, and `volume.nii#12` for one of several in a file.
+        predictions: a classifier's class for each sample.
+        outputs: by name, the arrays of any other model, as in its .npz file; empty where they were written to a file.
+        failed: by name, why a file or a sample has no prediction.
+        notes: what else the user should know.
+    """
+
+    training: Training
+    classes: tuple[str, ...]
+    files: list[str] = field(default_factory=list, repr=False)
+    predictions: list[str] = field(default_factory=list, repr=False)
+    probabilities: np.ndarray | None = field(default=None, repr=False)
+    outputs: dict[str, Any] = field(default_factory=dict, repr=False)
+    count: int = 0
+    failed: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+
+def as_inputs(given: Any) -> Sequence[Path] | Mapping[str, Any]:
+    """`Request.inputs` of a path, a list of paths, an array, or a dict of arrays. Raises UsageError."""
+    if isinstance(given, Mapping) or hasattr(given, "__array__"):
+        return given if isinstance(given, Mapping) else {"": given}
+    paths = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+    if not paths or not all(isinstance(one, str | os.PathLike) for one in paths):
+        raise UsageError("inputs: expected a file or a folder, a list of them, an array, or a dict of arrays")
+    return [Path(one).expanduser() for one in paths]
+
+
+def predict(request: Request, keeps_answers: bool) -> Predictions:
+    """Apply a model, and write `request.out` atomically.
+
+    Args:
+        keeps_answers: whether the result has them; otherwise it only counts them.
+
+    Raises:
+        UsageError: the model or the request cannot be used, or no sample can be read; nothing is written.
+    """
+    _check(request)
+    predictor = Predictor.load(request.model, request.worker, request.name, request.device)
+    if request.window is not None:
+        predictor.use_window((float(request.window[0]), float(request.window[1])))
+    described, out = predictor.described, request.out
+    is_classifier = described.kind == "classifier"
+    if out is not None and out.suffix.lower() == ".csv" and not is_classifier:
+        raise UsageError(f"--out {out}: the outputs of this model are no classes; use --out {out.with_suffix('.npz')}")
+
+    classes = (described.class_names or tuple(map(str, range(described.classes)))) if is_classifier else ()
+    result, inputs = Predictions(described.training, classes), Inputs(described, predictor.parameters)
+    kept: list[Answers] = []
+
+    def batches() -> Iterator[tuple[list[str], Answers]]:
+        with _progress() as show:
+            for names, answers in _answers(predictor, _samples(request, predictor, inputs), inputs.failed):
+                result.count += len(names)
+                show(inputs.done, result.count)
+                if keeps_answers:
+                    result.files += names
+                    kept.extend([answers] if is_classifier or out is None else [])
+                yield names, answers
+        if not result.count:
+            raise _nothing(inputs)
+
+    # The user's code draws the same numbers each time, and the caller's generators stay as they are.
+    with user_code.same_numbers():
+        if out is None:
+            for _ in batches():
+                pass
+        else:
+            write = output.write_table if out.suffix.lower() == ".csv" else output.write_arrays
+            out.parent.mkdir(parents=True, exist_ok=True)
+            write_whole(out, lambda file: write(file, batches(), classes))
+
+    if kept:
+        _keep(result, kept)
+    result.failed, result.notes = inputs.failed, _notes(inputs)
+    if is_classifier and not described.class_names:
+        result.notes.append("the run does not record the names of its classes, so they are numbered; see data.classes")
+    return result
+
+
+def _check(request: Request) -> None:
+    window, out = request.window, request.out
+    if window is not None and not (len(window) == 2 and -math.inf < window[0] < window[1] < math.inf):
+        raise UsageError("--window: expected the lowest and the highest value, such as -160 240; not centre and width")
+    if out is not None and (out.suffix.lower() not in output.KINDS or out.is_dir()):
+        raise UsageError(f"--out {out}: expected a file that ends with {' or '.join(output.KINDS)}")
+    for path in () if isinstance(request.inputs, Mapping) else request.inputs:
+        if not path.exists():
+            raise UsageError(f"there is no {shown(path)}; name the file or the folder with the new data")
+        if out is not None and out.exists() and out.samefile(path):
+            raise UsageError(f"--out {out} would replace the input; choose another name")
+
+
+def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:
+    if isinstance(request.inputs, Mapping):
+        return inputs.of_memory({key: array_of(one) for key, one in request.inputs.items()})
+    make = user_code.optional("dataset") if predictor.described.preprocessing.origin == "dataset" else None
+    if make is not None and make.root is not None and not request.as_samples:
+        return inputs.of_dataset(make, request.inputs, has_prefix=len(request.inputs) > 1)
+    if predictor.described.preprocessing.origin == "dataset" and predictor.described.sample_shape:
+        inputs.notes.append("your dataset has not read these files; they count as samples that it would give")
+    return inputs.of_paths(request.inputs, request.out)
+
+
+def _answers(predictor: Predictor, samples: Named, failed: dict[str, str]) -> Iterator[tuple[list[str], Answers]]:
+    """The answers by batch. A sample without finite probabilities has failed: it would get the first class."""
+
+    def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
+        arguments = named[1] if isinstance(named[1], Arguments) else {}
+        return [(name, one.shape, one.dtype) for name, one in arguments.items()]
+
+    for _, alike in itertools.groupby(samples, form):
+        while some := list(itertools.islice(alike, predictor.batch_size)):
+            names, answers = [name for name, _ in some], predictor.answers([sample for _, sample in some])
+            if predictor.described.kind == "classifier":
+                is_finite = np.isfinite(answers[PROBABILITIES]).all(axis=1)
+                lost = itertools.compress(names, ~is_finite)
+                failed |= dict.fromkeys(lost, "the model's outputs are not finite; has its training diverged?")
+                names = list(itertools.compress(names, is_finite))
+                answers = {PROBABILITIES: answers[PROBABILITIES][is_finite]}
+            if names:
+                yield names, answers
+
+
+def _keep(result: Predictions, kept: list[Answers]) -> None:
+    if result.classes:
+        result.probabilities = np.concatenate([answers[PROBABILITIES] for answers in kept])
+        result.predictions = [result.classes[label] for label in result.probabilities.argmax(axis=1)]
+        return
+    for key in (key for key in kept[0] if all(key in answers for answers in kept)):
+        arrays = [answers[key] for answers in kept]
+        is_even = len({array.shape[1:] for array in arrays}) == 1
+        result.outputs[key] = np.concatenate(arrays) if is_even else [row for array in arrays for row in array]
+
+
+def _nothing(inputs: Inputs) -> DataError:
+    if not inputs.failed:
+        reason, (_, example) = next(iter(inputs.left_out.items()))
+        return DataError(f"no sample to predict ({reason}: {example}); name other files")
+    (name, reason), more = next(iter(inputs.failed.items())), len(inputs.failed) - 1
+    return DataError(f"{shown(name)}: {reason}" + f" (and none of the {more:,} others can be used)" * bool(more))
+
+
+def _notes(inputs: Inputs) -> list[str]:
+    def counted(count: int, example: str) -> str:
+        return example + f" and {count - 1:,} more" * (count > 1)
+
+    return [
+        *inputs.notes,
+        *(f"{counted(*found)}: {remark}" for remark, found in inputs.remarks.items()),
+        *(f"left out, {reason}: {counted(*found)}" for reason, found in inputs.left_out.items()),
+    ]
+
+
+@contextlib.contextmanager
+def _progress() -> Iterator[Callable[[float, int], None]]:
+    """Gives a function of the share that is done and the number of samples; it writes to standard error."""
+    if sys.stderr.isatty():
+        with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
+            task = bar.add_task("predicting", total=1)
+            yield lambda done, count: bar.update(task, completed=done, description=f"{count:,} samples")
+        return
+    next_s = time.monotonic() + LINE_S
+
+    def line(done: float, count: int) -> None:
+        nonlocal next_s
+        if time.monotonic() >= next_s:
+            next_s = time.monotonic() + LINE_S
+            print(f"predicting: {done:.0%}, {count:,} samples", file=sys.stderr, flush=True)
+
+    yield line

@@ -1,0 +1,187 @@
+"""From a file, a row of an array or an item of a dataset to samples, by the very functions that training uses.
+
+Where training would infer something from the dataset, the model's `Preprocessing` has the answer. Where that has none,
+the file is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from PIL import Image
+
+from degan.data import npz
+from degan.data.array_files import StoredArray
+from degan.data.base import resize, to_floats
+from degan.data.custom import sample
+from degan.data.custom.sample import FREE, in_words
+from degan.data.dataset_summary import LeftOut
+from degan.data.folder import medical
+from degan.data.folder.check import Facts, facts_of
+from degan.data.folder.parts import BLANK, NO_IMAGE
+from degan.data.folder.reading import FIRST, LATEST, Reading
+from degan.data.folder.source import decode_file
+from degan.data.folder.tree import PILLOW, File
+from degan.data.npz_arrays import as_volumes
+from degan.data.pixels import COLOUR, CT, FLOATS, INTEGERS, OWN_RANGE, WIDE
+from degan.data.preprocessing import EIGHT_BITS
+from degan.errors import DataError
+from degan.storage.artifacts.description import Description
+
+BY_DATASET = "give your function dataset a parameter root, and name its file with --code"
+_WINDOW = "give the values that are black and white, as --window LOW HIGH"
+# Narrower slices are channels that have been taken for a side.
+_LEAST_WIDTH = 8
+
+# What follows the name of the file or the row, "" for its only sample; and float32 `sample_shape`.
+Samples = Iterator[tuple[str, torch.Tensor]]
+
+
+class Preprocessor:
+    """Makes the samples of one model. Its methods raise DataError, or what a reader raises for a damaged file.
+
+    Args:
+        remarks: gets what the user should know of a file, which is predicted all the same.
+        left_out: gets what training takes for no sample either.
+    """
+
+    def __init__(self, described: Description, remarks: LeftOut, left_out: LeftOut) -> None:
+        self._shape, self._steps, self._kind = described.sample_shape, described.preprocessing, described.kind
+        self._data = described.experiment().data
+        self._remarks, self._left_out = remarks, left_out
+
+    def of_file(self, path: Path, file: File, name: str) -> Samples:
+        """The image of a file, or each of its frames or slices."""
+        if len(self._shape) != 3:
+            raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {BY_DATASET}")
+        if self._steps.origin == "dataset":
+            if file.reader != PILLOW:
+                raise DataError(f"the model's data was read by your code; {BY_DATASET}")
+            with Image.open(path) as image:
+                yield "", self.of_item(image, name)
+            return
+
+        reading = Reading(self._steps.reading or LATEST, self._steps.plane)
+        facts = facts_of(path, file, reading)
+        frames = self._frames(facts, reading, name)
+        if not frames:
+            return
+        self._check(facts, name)
+        side = self._side(min(facts.size))
+        pixels = decode_file(path, file.reader, frames, (self._shape[0], side, side), self._steps.scales, reading)
+        for frame, one in zip(frames, pixels, strict=True):
+            yield str(frame) if facts.frames > 1 else "", self._finished(one)
+
+    def check_array(self, array: StoredArray) -> None:
+        """Refuse an array whose rows are no samples."""
+        found = f"{array.key or 'it'} is {in_words(array.shape)} {array.dtype}"
+        if self._steps.origin == "dataset":
+            return
+        if len(self._shape) != 3:
+            width = 2 if self._kind == "recommender" else self._shape[0]
+            if array.shape[1:] != (width,) or array.dtype.kind not in "uif":
+                raise DataError(f"{found}; expected n x {width} numbers")
+            return
+        forms = "expected n x H x W, with 1, 3 or 4 channels before H or after W, or volumes n x D x H x W"
+        try:
+            *_, height, width, _ = as_volumes(np.zeros((1, *array.shape[1:]), array.dtype), "").shape
+        except DataError:
+            raise DataError(f"{found}; {forms}") from None
+        if width < min(_LEAST_WIDTH, height):
+            raise DataError(f"{found}; {forms}")
+
+    def of_row(self, row: np.ndarray, name: str) -> Samples:
+        """The sample in a row of an array that has passed `check_array`, or each slice of a volume."""
+        if row.dtype.kind == "f" and not np.isfinite(row).all():
+            raise DataError("it has values that are not finite (NaN or infinity)")
+        if self._steps.origin == "dataset":
+            yield "", self.of_item(row, name)
+            return
+        if len(self._shape) != 3:
+            if self._kind == "recommender" and not ((row >= 0) & (row < self._shape) & (row % 1 == 0)).all():
+                raise DataError(f"expected a user's and a film's index, below {self._shape[0]} and {self._shape[1]}")
+            yield "", torch.from_numpy(row.astype(np.float32))
+            return
+
+        (slices,) = as_volumes(row[None], "")
+        if slices.dtype != np.uint8:
+            kind = FLOATS if slices.dtype.kind == "f" else INTEGERS
+            self._check_range(kind, float(slices.min()), float(slices.max()), name)
+            slices = self._steps.scales[kind].apply(slices)
+        self._note_channels(slices.shape[-1] > 1, name)
+        if len(slices) > 1:
+            self._remarks.add(f"read as volumes of {len(slices):,} slices, with a prediction for each", name)
+        for number, one in enumerate(npz.converted(slices, self._shape[0], self._side(min(slices.shape[1:3])))):
+            yield str(number) if len(slices) > 1 else "", self._finished(one)
+
+    def of_item(self, given: Any, name: str) -> torch.Tensor:
+        """A sample as a custom dataset gives it."""
+        one = sample.read(given).fitted(self._data.size, self._data.channels)
+        kind, known = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind, self._steps.kinds
+        if known is not None and kind not in known and kind not in WIDE:
+            had = "floats that it has scaled itself" if FREE in known else "other values"
+            has = "8-bit values" if kind == EIGHT_BITS else "floats of no known range"
+            raise DataError(f"it has {has}, and your dataset gave {had}; give samples as it does, or {BY_DATASET}")
+        if sample.common(one.shape, self._shape) != self._shape:
+            raise DataError(
+                f"it is {in_words(one.shape)}, and your dataset gave {in_words(self._shape)}; convert it as your "
+                f"dataset does, or {BY_DATASET}"
+            )
+        values = np.asarray(one.numbers)
+        if not np.isfinite(values).all():
+            raise DataError("it has values that are not finite (NaN or infinity)")
+        if kind in WIDE:
+            self._check_range(kind, float(values.min()), float(values.max()), name)
+        return one.tensor(self._shape, self._steps.scales)
+
+    def _frames(self, facts: Facts, reading: Reading, name: str) -> list[int]:
+        if not facts.frames:
+            self._left_out.add(NO_IMAGE, name)
+        elif reading.plane and not reading.is_first and set(facts.planes) - {reading.plane}:
+            raise DataError(f"it is {' and '.join(facts.planes)}, and the model is for {reading.plane} slices")
+        self._left_out.add(BLANK, *[name] * len(facts.blank))
+        return [number for number in range(facts.frames) if number not in facts.blank]
+
+    def _check(self, facts: Facts, name: str) -> None:
+        """Refuse a file whose pixels would be a guess."""
+        steps = self._steps
+        if steps.reading is None and facts.is_revised:
+            raise DataError(
+                "the run does not record whether it has turned and scaled such files; predict in a site's run folder"
+            )
+        if facts.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, OWN_RANGE)):
+            raise DataError(f"it is CT, for which the model records no range; {_WINDOW}")
+        if facts.kind in WIDE and facts.values is not None:
+            self._check_range(facts.kind, facts.values.low, facts.values.high, name)
+        self._note_channels(facts.kind == COLOUR, name)
+        if facts.is_animation:
+            self._remarks.add("with several pages or volumes, of which the first counts", name)
+        if facts.image_type in medical.REASONS:
+            self._remarks.add(f"of the type {medical.REASONS[facts.image_type]}", name)
+
+    def _check_range(self, kind: str, low: float, high: float, name: str) -> None:
+        scale = self._steps.scales.get(kind)
+        if scale is None:
+            known = "".join(f" (for {other} it has {one})" for other, one in list(self._steps.scales.items())[:1])
+            raise DataError(
+                f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW}"
+            )
+        if self._steps.window is None and (low < scale.low or high > scale.high):
+            self._remarks.add(f"clipped to {scale}, the range of the training; --window gives another", name)
+
+    def _note_channels(self, has_colour: bool, name: str) -> None:
+        if has_colour and self._shape[0] == 1:
+            self._remarks.add("in colour, and converted to the grey that the model takes", name)
+        if not has_colour and self._shape[0] == 3:
+            self._remarks.add("grey, and given to a model that takes colours", name)
+
+    def _side(self, of_image: int) -> int:
+        """The side of the square that the reader cuts. The images of a built-in dataset are resized afterwards."""
+        return of_image if self._steps.origin == "built_in" else self._shape[1]
+
+    def _finished(self, pixels: np.ndarray) -> torch.Tensor:
+        return to_floats(np.array(resize(np.array(pixels[None]), self._shape[1])[0]))

@@ -1,0 +1,262 @@
+"""What a model says about itself: its classes, its inputs and their preprocessing, its outputs, and how it is built.
+
+A checkpoint's description follows from the records of its run. An export carries it as JSON, so the file needs no run
+folder. It leaves the site with the file: it has no path, no address, no name of a run or a site, and no figure of the
+data but the ranges of its values.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+import torch
+from torch import nn
+
+import degan.settings
+from degan import user_code
+from degan.data import history, preprocessing
+from degan.data.dataset_summary import Found
+from degan.data.preprocessing import Preprocessing
+from degan.errors import DataError, SettingsError, UsageError
+from degan.models.custom import trial_samples
+from degan.models.endings import without_corrections
+from degan.models.evaluating import unchanged
+from degan.settings import Experiment
+from degan.settings.schema.data import Own
+from degan.settings.schema.models import AnyOwn, MatrixFactorisation
+from degan.settings.security import STORED_STUDY
+from degan.storage.runs import named_classes, sites
+from degan.storage.runs.folder import DATA
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.model_names import Name
+from degan.training.random_generators import seeded
+from degan.training.task import has_classes
+
+# The key in a file's metadata.
+KEY = "degan"
+FORMAT = 1
+# The settings that decide neither what a network is nor which data it takes; and those of the data that do.
+_OF_TRAINING = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
+_OF_DATA = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
+_TRIED = 5
+
+Kind = Literal["classifier", "generator", "recommender", "model"]
+# What a classifier gives for each class. `sigmoids` are those of its logits; `values` are of no known meaning.
+Outputs = Literal["logits", "probabilities", "sigmoids", "values"]
+Side = Annotated[int, msgspec.Meta(ge=0, le=2**31)]
+
+
+class Input(msgspec.Struct, frozen=True):
+    """One input of a file.
+
+    Attributes:
+        shape: of one sample, without the batch.
+        of_batch: which tensor of a batch it is, counted from 0; None where the loss computes it.
+    """
+
+    name: str
+    dtype: str
+    shape: tuple[Side, ...]
+    of_batch: Annotated[int, msgspec.Meta(ge=0)] | None = 0
+
+
+class Training(msgspec.Struct, frozen=True):
+    """Where the weights come from.
+
+    Attributes:
+        model: by which name it was chosen; None for the newest checkpoint.
+        untrained: the patterns of `keep_local` in the model of a study's organiser.
+    """
+
+    model: Name | None
+    worker: int
+    step: int
+    algorithm: str
+    workers: int
+    untrained: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return (
+            f"the {f'model {self.model}' if self.model else 'model'} of worker {self.worker} after step {self.step:,}"
+        )
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """A model without its weights.
+
+    Attributes:
+        classes: how many; 1 for a model without classes.
+        class_names: in the order of the outputs; empty where the run does not record them.
+        sample_shape: as of `degan.data.base.Source`.
+        inputs: empty for a custom model whose call has not been traced.
+        scaling: the rule of the values in words; "" where the run does not record it.
+        settings: the part of the experiment that builds the network.
+    """
+
+    format: int = FORMAT
+    kind: Kind
+    classes: Annotated[int, msgspec.Meta(ge=0, le=10**7)]
+    class_names: tuple[str, ...]
+    sample_shape: tuple[Side, ...]
+    inputs: tuple[Input, ...] = ()
+    outputs: Outputs = "values"
+    preprocessing: Preprocessing
+    scaling: str = ""
+    training: Training
+    settings: dict[str, Any]
+
+    def __post_init__(self) -> None:
+        if self.kind == "classifier" and self.class_names and len(self.class_names) != self.classes:
+            raise ValueError(f"it has {len(self.class_names)} names for {self.classes} classes")
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, as in the JSON of a file."""
+        return dict(json.loads(msgspec.json.encode(self)))
+
+    def as_metadata(self) -> dict[str, str]:
+        """The texts of a file's metadata: the whole, and beside it what most programs need."""
+        metadata = named_classes.as_metadata(self.class_names)
+        if self.sample_shape:
+            metadata["sample_shape"] = json.dumps(self.sample_shape)
+            metadata |= {"scaling": self.scaling} if self.scaling else {}
+        return metadata | {KEY: json.dumps(self.as_dict())}
+
+    def experiment(self) -> Experiment:
+        """Settings for one worker that build the network. Raises SettingsError."""
+        return degan.settings.build({"name": "model", **self.settings}, is_start=False)
+
+
+def of_checkpoint(
+    settings: Experiment,
+    home: Path,
+    training: Training,
+    sample_shape: tuple[int, ...],
+    classes: int,
+    class_names: Sequence[str],
+) -> Description:
+    """The description of a model in the worker's folder `home`. A damaged record counts as none."""
+    try:
+        record = history.of_home(home)
+    except DataError:
+        record = None
+    try:
+        found = msgspec.convert(read_object(home / DATA), Found)
+    except msgspec.ValidationError:
+        found = None
+    study = settings.security.study
+    is_organiser = sites.read(home.parent) is not None
+    is_current = is_organiser and study is not None and not study.startswith(STORED_STUDY)
+
+    kind: Kind = "classifier" if has_classes(settings, sample_shape) else "model"
+    if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):
+        kind = "generator" if settings.classifier is None else "recommender"
+    return Description(
+        kind=kind,
+        classes=classes,
+        class_names=tuple(map(str, class_names)),
+        sample_shape=sample_shape,
+        outputs="logits" if kind == "classifier" else "values",
+        preprocessing=preprocessing.of_run(settings.data, sample_shape, record, found, is_current),
+        scaling=found.values if found else "",
+        training=msgspec.structs.replace(training, untrained=settings.keep_local if is_organiser else ()),
+        settings=_of_network(settings),
+    )
+
+
+def _of_network(settings: Experiment) -> dict[str, Any]:
+    """The agreed settings without those of the training, as blocks."""
+    blocks: dict[str, Any] = {"mode": {"name": "mixture" if settings.mode.mixes_generators else "local"}}
+    for key, value in degan.settings.agreed(settings).items():
+        *path, last = key.split(".")
+        if key.startswith(_OF_TRAINING) or path[:1] == ["data"] and last not in _OF_DATA:
+            continue
+        block = blocks
+        for name in path:
+            block = block.setdefault(name, {})
+        block[last] = value
+    if isinstance(settings.data.split, Own):
+        blocks["data"]["split"] = {"kind": "own"}
+    return blocks
+
+
+def of_metadata(metadata: Mapping[str, str], file: Path) -> Description:
+    """The inverse of `Description.as_metadata`. Raises UsageError: the file has none, or a damaged one."""
+    if KEY not in metadata:
+        raise foreign(file)
+    try:
+        plain = msgspec.json.decode(metadata[KEY], type=dict[str, Any])
+        if plain.get("format") != FORMAT:
+            raise UsageError(f"{file} has a description of another version of degan; upgrade, or export it again")
+        described = msgspec.convert(plain, Description)
+        described.experiment()
+        return described
+    except (msgspec.MsgspecError, RecursionError, SettingsError) as error:
+        raise UsageError(f"{file} has a damaged description ({error}); export it again") from None
+
+
+def foreign(file: Path) -> UsageError:
+    """The error for a file without a description."""
+    return UsageError(
+        f"{file} does not describe its model: it is a checkpoint's, an earlier degan's or another program's; name the "
+        "run folder, or a file that `python -m launch export` writes from it"
+    )
+
+
+# --- a classifier's outputs -------------------------------------------------------------------------
+
+
+def probabilities_of(outputs: torch.Tensor, meaning: Outputs) -> torch.Tensor:
+    """float64 (batch, classes) that add up to 1."""
+    outputs = outputs.double()
+    if meaning == "probabilities":
+        return outputs
+    return (outputs.logit(torch.finfo(torch.float32).eps ** 2) if meaning == "sigmoids" else outputs).softmax(dim=1)
+
+
+def with_outputs(described: Description, network: nn.Module, is_corrected: bool) -> Description:
+    """The description with the meaning of a custom classifier's outputs, which a pass on some samples shows.
+
+    Args:
+        network: as it trains, with the corrections of `degan.models.endings`.
+        is_corrected: whether the outputs are described with these, or without.
+    """
+    if described.kind != "classifier" or not isinstance(described.experiment().classifier, AnyOwn):
+        return described
+
+    def outputs_of(samples: torch.Tensor) -> torch.Tensor:
+        with torch.no_grad(), seeded(0), unchanged(network):
+            return torch.as_tensor(user_code.call("classifier", network, samples))
+
+    samples = trial_samples(network, _TRIED, described.sample_shape, torch.Generator().manual_seed(0))
+    with contextlib.suppress(UsageError):
+        if outputs_of(samples).isfinite().all():
+            return msgspec.structs.replace(described, outputs=_meaning(outputs_of, samples, network, is_corrected))
+    # It may take only some values; with zeros it has been built.
+    zeros = torch.zeros_like(samples[:2])
+    return msgspec.structs.replace(described, outputs=_meaning(outputs_of, zeros, network, is_corrected))
+
+
+def _meaning(
+    outputs_of: Callable[[torch.Tensor], torch.Tensor], samples: torch.Tensor, network: nn.Module, is_corrected: bool
+) -> Outputs:
+    outputs = outputs_of(samples)
+    is_normalised = bool((outputs >= 0).all() and ((outputs.sum(dim=1) - 1).abs() < 1e-4).all())
+    meaning: Outputs = "probabilities" if is_normalised else "logits"
+    if is_corrected:
+        return meaning
+    with without_corrections(network):
+        written = outputs_of(samples)
+    if written.equal(outputs):
+        return meaning
+
+    expected = probabilities_of(outputs, meaning)
+    candidates: list[Outputs] = ["probabilities", "sigmoids", "logits"]
+    errors = {one: float((probabilities_of(written, one) - expected).abs().max()) for one in candidates}
+    best = min(errors, key=errors.__getitem__)
+    # Sigmoids that have been rounded to 1 no longer tell their logits.
+    return best if errors[best] < 1e-3 else "values"

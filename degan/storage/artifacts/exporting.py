@@ -1,0 +1,81 @@
+"""A model of a run as others get it: a file, or a network, that describes itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import torch
+
+from degan.models.custom import trial_samples
+from degan.models.endings import remove_corrections, without_corrections
+from degan.storage.artifacts import formats, model_file
+from degan.storage.artifacts.as_called import as_called, input_of
+from degan.storage.artifacts.description import Description, with_outputs
+from degan.storage.artifacts.saved import Saved, check_no_choice
+from degan.storage.runs.model_names import Name
+
+# The answers to so many random inputs are compared.
+TRIED = 5
+SEED = 1
+
+
+def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
+    """Write the network as its author wrote it, in the format of the ending of `out`; `saved` stays as it is.
+
+    Returns:
+        The description in the file, and how far its outputs are from the network's; None where they cannot be compared.
+
+    Raises:
+        UsageError, OSError: as `formats.write`.
+    """
+    described = saved.description
+    if described.kind == "model" and out.suffix == model_file.SAFETENSORS:
+        formats.write_tensors(saved.network, out, described.as_metadata())
+        return described, None
+    if described.kind == "model":
+        called, traced = as_called(saved)
+        described = msgspec.structs.replace(described, inputs=traced)
+        return described, formats.write(called, called.inputs, out, is_relative=True, metadata=described.as_metadata())
+
+    described = _described(saved)
+    with without_corrections(saved.network):
+        return described, formats.write(saved.network, _trial_inputs(saved), out, metadata=described.as_metadata())
+
+
+def for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Module:
+    """The network of a run or of any export as its author wrote it, with its description. Raises as `Saved.load`."""
+    network: torch.nn.Module
+    if model_file.is_onnx(path):
+        check_no_choice(path, worker, model)
+        network = graph = model_file.OnnxNetwork(path)
+        described = graph.described
+    else:
+        saved = Saved.load(path, worker, model)
+        described, network = _described(saved), remove_corrections(saved.network)
+
+    # Plain values, so that a copy or a pickle of a custom network needs nothing of degan.
+    earlier, plain = vars(network).get("degan_description"), described.as_dict()
+    is_free = getattr(network, "description", earlier) is earlier
+    vars(network).update(dict.fromkeys(["degan_description", *["description"] * is_free], plain))
+    return network
+
+
+def _described(saved: Saved) -> Description:
+    """The description of the network as its author wrote it, with its inputs where these need no tracing."""
+    described = with_outputs(saved.description, saved.network, is_corrected=False)
+    if described.kind == "model":
+        return described
+    inputs = (input_of(name, one, place) for place, (name, one) in enumerate(_trial_inputs(saved).items()))
+    return msgspec.structs.replace(described, inputs=tuple(inputs))
+
+
+def _trial_inputs(saved: Saved) -> formats.Inputs:
+    random = torch.Generator().manual_seed(SEED)
+    if saved.description.kind == "recommender":
+        cells = [torch.randint(count, (TRIED,), generator=random) for count in saved.sample_shape]
+        return {"samples": torch.stack(cells, dim=1).float()}
+    if saved.settings.model is None:
+        return {"samples": trial_samples(saved.network, TRIED, saved.sample_shape, random)}
+    inputs = {"latents": torch.randn(TRIED, saved.latent, generator=random)}
+    return inputs | ({"labels": torch.arange(TRIED) % saved.classes} if saved.settings.conditional else {})

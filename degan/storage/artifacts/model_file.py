@@ -1,0 +1,189 @@
+"""Reads a file that `degan export` has written. Nothing of a file is unpickled or run as Python.
+
+TorchScript is a pickled program, so degan never loads it. It reads the description and the raw tensors from the
+archive, and builds the network itself, as it does for safetensors. An ONNX graph runs in ONNX Runtime.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from torch import nn
+
+from degan.data.names import reason_of
+from degan.errors import UsageError
+from degan.storage.artifacts import description
+from degan.storage.artifacts.description import Description
+
+ONNX, TORCHSCRIPT, SAFETENSORS = KINDS = (".onnx", ".pt", ".safetensors")
+# The extra file of TorchScript that lists the network's tensors: by name the digest of the bytes, the type, the shape.
+TENSORS = "tensors"
+_DTYPES = {str(one).removeprefix("torch."): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
+
+State = dict[str, torch.Tensor]
+
+
+def is_file(path: Path) -> bool:
+    """Whether a path is meant as a model file, and not as a run folder."""
+    return path.is_file() or (path.suffix.lower() in KINDS and not path.is_dir())
+
+
+def is_onnx(path: Path) -> bool:
+    return is_file(path) and path.suffix.lower() == ONNX
+
+
+def read(file: Path) -> tuple[Description, State]:
+    """The description and the tensors of a file. Raises UsageError: it is none of degan, is damaged, or is ONNX."""
+    kind = _kind(file)
+    if kind == ONNX:
+        raise UsageError(f"{file}: an ONNX file serves only predictions; name the run, or export it as .safetensors")
+    try:
+        return _of_safetensors(file) if kind == SAFETENSORS else _of_torchscript(file)
+    except UsageError:
+        raise
+    except Exception as error:  # The readers raise many kinds.
+        raise _unreadable(file, error) from None
+
+
+def _kind(file: Path) -> str:
+    if not file.is_file():
+        raise UsageError(f"there is no file {file}; name a run folder, or a file of `python -m launch export`")
+    if file.suffix.lower() not in KINDS:
+        raise UsageError(f"{file} is no model of degan; name a run folder, or an export: {', '.join(KINDS)}")
+    return file.suffix.lower()
+
+
+def _unreadable(file: Path, error: Exception) -> UsageError:
+    if isinstance(error, OSError) and error.strerror:
+        return UsageError(f"cannot read {file}: {error.strerror}")
+    return UsageError(f"{file} is damaged, or no model of degan ({reason_of(error)[:120]}); export the run again")
+
+
+def _of_safetensors(file: Path) -> tuple[Description, State]:
+    with safe_open(file, "pt") as stored:
+        described = description.of_metadata(stored.metadata() or {}, file)
+        # Copies, which outlive a change of the file.
+        return described, {name: stored.get_tensor(name).clone() for name in stored.keys()}  # noqa: SIM118
+
+
+# --- TorchScript ------------------------------------------------------------------------------------
+
+
+def bytes_of(tensor: torch.Tensor) -> bytes:
+    """The values of a tensor, as an archive of torch holds them."""
+    return tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
+
+
+def index_of(tensors: Mapping[str, torch.Tensor]) -> dict[str, tuple[str, str, list[int]]]:
+    """The content of `TENSORS`."""
+    return {
+        name: (hashlib.sha256(bytes_of(one)).hexdigest(), str(one.dtype).removeprefix("torch."), list(one.shape))
+        for name, one in tensors.items()
+    }
+
+
+def entries_of(archive: zipfile.ZipFile) -> dict[str, str]:
+    """The names of an archive's entries, by the digest of their content."""
+    entries = {}
+    for name in archive.namelist():
+        with archive.open(name) as entry:
+            digest = hashlib.sha256()
+            while chunk := entry.read(2**22):
+                digest.update(chunk)
+        entries[digest.hexdigest()] = name
+    return entries
+
+
+def _of_torchscript(file: Path) -> tuple[Description, State]:
+    if not zipfile.is_zipfile(file):
+        # Only a file that may not be read raises here.
+        file.open("rb").close()
+        raise description.foreign(file)
+    with zipfile.ZipFile(file) as archive:
+        extras = {name.partition("/extra/")[2]: name for name in archive.namelist()}
+        texts = {key: archive.read(extras[key]).decode() for key in (description.KEY, TENSORS) if key in extras}
+        described, entries, tensors = description.of_metadata(texts, file), entries_of(archive), {}
+        for name, (digest, dtype, shape) in json.loads(texts[TENSORS]).items():
+            if digest not in entries:
+                raise ValueError(f"it lacks the tensor {name}")
+            content = bytearray(archive.read(entries[digest]))
+            values = torch.frombuffer(content, dtype=_DTYPES[dtype]) if content else torch.empty(0)
+            tensors[name] = values.to(_DTYPES[dtype]).reshape(shape)
+    return described, tensors
+
+
+# --- ONNX -------------------------------------------------------------------------------------------
+
+
+def runtime() -> Any:
+    """ONNX Runtime. Raises UsageError: it is not installed."""
+    try:
+        import onnxruntime
+    except ModuleNotFoundError as error:
+        raise UsageError(f"ONNX needs the package {error.name}; pip install 'degan[export]'") from None
+    return onnxruntime
+
+
+class OnnxNetwork(nn.Module):
+    """An ONNX file as a network from CPU tensors to a CPU tensor, without parameters and gradients.
+
+    Args:
+        device: on which ONNX Runtime computes.
+
+    Raises:
+        UsageError: the file is none of degan, or is damaged; ONNX Runtime does not have the device.
+    """
+
+    def __init__(self, file: Path, device: torch.device | None = None) -> None:
+        super().__init__()
+        _kind(file)
+        onnxruntime = runtime()
+        providers: list[Any] = ["CPUExecutionProvider"]
+        if device is not None and device.type != "cpu":
+            if not self.can_use(device):
+                fix = "use --device cpu, or a .safetensors file"
+                raise UsageError(f"this ONNX Runtime cannot compute on {device}; {fix}")
+            providers.insert(0, ("CUDAExecutionProvider", {"device_id": device.index or 0}))
+
+        options = onnxruntime.SessionOptions()
+        # Its errors are raised, and need not be printed too.
+        options.log_severity_level = 4
+        options.intra_op_num_threads = torch.get_num_threads()
+        try:
+            # From bytes, a graph cannot name other files as its weights.
+            self._session = onnxruntime.InferenceSession(file.read_bytes(), options, providers=providers)
+        except Exception as error:  # ONNX Runtime has no common class of errors.
+            raise _unreadable(file, error) from None
+        self.described = description.of_metadata(self._session.get_modelmeta().custom_metadata_map, file)
+        self._file = file
+        self.eval()
+
+    @staticmethod
+    def can_use(device: torch.device) -> bool:
+        """Whether the installed ONNX Runtime computes on this accelerator."""
+        return device.type == "cuda" and "CUDAExecutionProvider" in runtime().get_available_providers()
+
+    def forward(self, *tensors: torch.Tensor) -> torch.Tensor:
+        inputs = self.described.inputs
+        if len(tensors) != len(inputs):
+            raise UsageError(f"{self._file} takes {', '.join(one.name for one in inputs)}; give each of them")
+        arrays = {}
+        for one, tensor in zip(inputs, tensors, strict=True):
+            cast = tensor.detach().cpu().to(_DTYPES.get(one.dtype, tensor.dtype))
+            if not cast.is_floating_point() and (cast != tensor.cpu()).any():
+                raise UsageError(f"{self._file} takes {one.dtype} as {one.name}, and these values are others")
+            arrays[one.name] = cast.numpy()
+        used = {one.name for one in self._session.get_inputs()}
+        try:
+            outputs = self._session.run(None, {name: array for name, array in arrays.items() if name in used})
+        except Exception as error:
+            wanted = ", ".join(f"{one.name} of {' x '.join(map(str, ('n', *one.shape)))}" for one in inputs)
+            raise UsageError(f"{self._file} takes {wanted}, and fails on these: {reason_of(error)[:200]}") from None
+        return torch.as_tensor(outputs[0])

@@ -1,0 +1,40 @@
+"""The interval of one model's metric: equal to SciPy's for independent cases, and wide enough for patients."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from degan.metrics import intervals
+from degan.metrics.rows import BatchMean, PerCase, WholeSet
+
+
+@pytest.mark.parametrize(("right", "cases"), [(0, 6), (7, 9), (200, 200), (1103, 1200)])
+def test_a_share_has_wilsons_interval(right, cases):
+    found = intervals.of(PerCase((np.arange(cases) < right).astype(float)), np.arange(cases))
+    assert found == pytest.approx(tuple(stats.binomtest(right, cases).proportion_ci(method="wilson")))
+
+
+def test_a_mean_has_the_t_interval_without_its_nan():
+    values = np.random.default_rng(0).normal(size=12)
+    found = intervals.of(PerCase(np.append(values, np.nan)), np.arange(13))
+    assert found == pytest.approx(tuple(stats.ttest_1samp(values, 0).confidence_interval()))
+
+
+def test_few_patients_and_constant_figures_have_none():
+    assert intervals.of(PerCase(np.arange(50.0)), np.arange(50) % 5) is None
+    assert intervals.of(WholeSet(1.0, lambda places: 1.0), np.arange(50)) is None
+    assert intervals.of(BatchMean(1.0, ""), np.arange(50)) is None
+
+
+@pytest.mark.parametrize("is_whole", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_truth_is_covered_where_the_cases_of_a_patient_agree(is_whole):
+    random, covered = np.random.default_rng(1), 0
+    for _ in range(300):
+        patients = np.repeat(np.arange(25), random.integers(1, 30, 25))
+        values = (random.random(len(patients)) < random.beta(1.4, 0.6, 25)[patients]).astype(float)
+        whole = WholeSet(values.mean(), lambda places, values=values: values[places].mean())
+        low, high = intervals.of(whole if is_whole else PerCase(values), patients)
+        covered += low <= 0.7 <= high
+    assert 0.92 <= covered / 300 <= 0.99

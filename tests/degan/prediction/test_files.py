@@ -1,0 +1,152 @@
+"""An export is enough: for degan's commands, for `degan.load`, and for ONNX Runtime by itself."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import warnings
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from scipy.stats import binomtest
+
+import degan
+from degan.cli import evaluate, export, generate
+from degan.storage.artifacts import formats, model_file
+from degan.storage.artifacts.saved import Saved
+from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
+from tests.degan.prediction.test_predict import dataset, write_tiff
+from tests.golden.__main__ import FOLDERS
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "predict.md"
+ENDINGS = [".safetensors", ".pt", pytest.param(".onnx", marks=pytest.mark.slow)]
+
+
+def exported(run: Path, file: Path, *words: str) -> Path:
+    assert export.main([str(run), "--out", str(file), *words]) == 0
+    return file
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_file_predicts_as_its_run_and_names_nothing_of_the_site(ending, predicted, tmp_path):
+    run = trained(tmp_path / "run", root := dataset(tmp_path / "secret-folder", write_tiff))
+    file, image = exported(run, tmp_path / f"model{ending}"), root / "test/dark/4.tif"
+    expected, of_run = predicted(run, image), degan.load(run)
+    shutil.rmtree(run)
+
+    found, network = predicted(file, image), degan.load(file)
+    assert found.head == expected.head
+    np.testing.assert_allclose(found.probabilities["4.tif"], expected.probabilities["4.tif"], atol=1e-6)
+    torch.testing.assert_close(network(torch.ones(3, 1, 8, 8)), of_run(torch.ones(3, 1, 8, 8)))
+    assert network.description == of_run.description and network.description["class_names"] == list(CLASSES)
+    assert network.description["preprocessing"]["ranges"]["integers"] == [0, 4095]
+    assert "secret" not in json.dumps(network.description) + Path(f"{file}.md").read_text()
+    assert "one model" in predicted(file, image, "--best").refusal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_8_bits", [True, False])
+def test_the_guide_predicts_with_onnx_runtime_alone(has_8_bits, run, photos, predicted, tmp_path):
+    if not has_8_bits:
+        run = trained(tmp_path / "run", photos := dataset(tmp_path / "data", write_tiff))
+    (snippet,) = re.findall(r"```python\n(# with_onnx.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
+    assert "import degan" not in snippet and "torch" not in snippet
+    exec(snippet, names := {"__name__": "guide"})
+    file = exported(run, tmp_path / "model.onnx")
+    for name, (prediction, *probabilities) in predicted(run, photos / "test").rows.items():
+        found = names["predict"](file, photos / "test" / name)
+        np.testing.assert_allclose(list(found.values()), np.array(probabilities, float), atol=1e-6)
+        assert max(found, key=found.get) == prediction
+
+
+def test_files_of_other_programs_and_damaged_ones_are_refused(run, photos, predicted, tmp_path):
+    class Bomb:
+        def __reduce__(self):
+            return open, (str(tmp_path / "unpickled"), "w")
+
+    torch.save(Bomb(), tmp_path / "zip.pt")
+    torch.save(Bomb(), tmp_path / "plain.pt", _use_new_zipfile_serialization=False)
+    save_file({"a": torch.ones(1)}, tmp_path / "other.safetensors")
+    save_file({"a": torch.ones(1)}, tmp_path / "newer.safetensors", {"degan": '{"format": 2}'})
+    save_file({"a": torch.ones(1)}, tmp_path / "half.safetensors", {"degan": '{"format": 1}'})
+    save_file({"a": torch.ones(1)}, tmp_path / "tensors.safetensors", Saved.load(run, None).description.as_metadata())
+    for ending in (".pt", ".safetensors"):
+        (tmp_path / f"cut{ending}").write_bytes(exported(run, tmp_path / "good" / f"m{ending}").read_bytes()[:-40])
+    for name in ("text.onnx", "model.h5"):
+        (tmp_path / name).write_text("nothing")
+    for file in [*filter(Path.is_file, tmp_path.iterdir()), tmp_path / "missing.onnx"]:
+        assert file.name in predicted(file, photos).refusal
+    assert not (tmp_path / "unpickled").exists()
+
+
+def test_torchscript_holds_views_and_unused_tensors_too(run, tmp_path):
+    network = torch.nn.Linear(2, 3)
+    network.weight = torch.nn.Parameter(torch.randn(2, 3).T)
+    network.register_buffer("unused", torch.tensor([1.5], dtype=torch.bfloat16))
+    network.register_buffer("empty", torch.zeros(0, 2))
+    metadata = Saved.load(run, None).description.as_metadata()
+    formats.write(network, {"samples": torch.ones(2, 2)}, tmp_path / "m.pt", metadata=metadata)
+    torch.testing.assert_close(model_file.read(tmp_path / "m.pt")[1], dict(network.state_dict()), rtol=0, atol=0)
+    with warnings.catch_warnings(action="ignore"):
+        torch.testing.assert_close(torch.jit.load(tmp_path / "m.pt")(torch.ones(1, 2)), network(torch.ones(1, 2)))
+
+
+def test_a_file_is_evaluated_with_the_range_of_its_training(tmp_path, capsys):
+    run = trained(tmp_path / "run", root := dataset(tmp_path / "data", write_tiff))
+    file = exported(run, tmp_path / "m.safetensors")
+
+    def loss_of(model, *settings, words=()):
+        capsys.readouterr()
+        if evaluate.main([str(model), "--json", *words, *(word for one in settings for word in ("--set", one))]):
+            return capsys.readouterr().err
+        return next(
+            one["value"] for one in map(json.loads, capsys.readouterr().out.splitlines()) if one["metric"] == "loss"
+        )
+
+    assert loss_of(file, f"data.root={root}", words=("--part", "test")) == pytest.approx(loss_of(run))
+    assert "data.root" in loss_of(file)
+    for name, seed in (("dark", 20), ("light", 22)):
+        write_tiff(tmp_path / "dim" / name / "a", seed)
+    assert "data.window=[0.0,4095.0]" in loss_of(file, f"data.root={tmp_path / 'dim'}")
+    expected = loss_of(run, f"data.root={tmp_path / 'dim'}")
+    assert loss_of(file, f"data.root={tmp_path / 'dim'}", "data.window=[0.0,4095.0]") == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["local", "mixture"])
+def test_a_file_generates_as_its_run(mode, tmp_path):
+    plain = {"name": "gan", "peers": 2, "device": "cpu", "data": {"name": "digits", "batch_size": 4}}
+    plain |= {"model": {"name": "dcgan", "width": 8, "latent": 4}, "conditional": True, "mode": {"name": mode}}
+    plain |= {"class_statistics": mode == "local", "run": {"steps": 2, "evaluate_every": 0, "snapshot_every": 0}}
+    run = degan.train(plain, out=tmp_path / "run", processes=False).folder
+    drawn = []
+    for source in (run, exported(run, tmp_path / "g.safetensors"), exported(run, tmp_path / "g.pt")):
+        assert generate.main([str(source), "--count", "12", "--out", str(tmp_path / "x.npz")]) == 0
+        with np.load(tmp_path / "x.npz") as arrays:
+            drawn.append({key: array.tolist() for key, array in arrays.items()})
+    assert drawn[0] == drawn[1] == drawn[2]
+
+
+def test_a_stored_generator_loads_from_its_export(tmp_path):
+    network, latents = degan.load(exported(FOLDERS / "local", tmp_path / "g.pt")), degan.load(FOLDERS / "local")
+    torch.testing.assert_close(network.state_dict(), latents.state_dict(), rtol=0, atol=0)
+
+
+def test_the_card_has_the_figures_of_the_exported_weights_with_or_without_the_data(photos, tmp_path):
+    run = trained(tmp_path / "run", root := shutil.copytree(photos, tmp_path / "data"))
+    source, probabilities = as_in_training(run)
+    right = int((probabilities.argmax(axis=1) == source.labels).sum())
+    low, high = binomtest(right, 8).proportion_ci(method="wilson")
+    figures = f"| {right / 8:.1%} | {low:.1%} to {high:.1%} |"
+
+    card = Path(f"{exported(run, tmp_path / 'm.pt')}.md")
+    assert f"| accuracy {figures}" in card.read_text() and "1 site, alone" in card.read_text()
+    shutil.rmtree(root)
+    exported(run, tmp_path / "m.pt")
+    assert f"| accuracy (8 cases) {figures}" in card.read_text() and "As recorded" in card.read_text()
+    exported(run, tmp_path / "m.pt", "--no-card")
+    assert not card.exists()
