@@ -40,7 +40,9 @@ def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
 
     described = _described(saved)
     with without_corrections(saved.network):
-        return described, formats.write(saved.network, _trial_inputs(saved), out, metadata=described.as_metadata())
+        # Logits may have any size.
+        is_relative = described.kind != "generator"
+        return described, formats.write(saved.network, _trial_inputs(saved), out, is_relative, described.as_metadata())
 
 
 def for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Module:
