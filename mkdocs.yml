@@ -48,6 +48,7 @@ nav:
           - Examples: examples.md
           - Your own training loop: averaging.md
       - Using a run:
+          - Using a model: predict.md
           - Report and dashboard: dashboard.md
           - Evaluation: evaluation.md
           - Utility and verdict: verdict.md

@@ -17,7 +17,7 @@ import itertools
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -50,7 +50,9 @@ NETWORKS = "generator", "discriminator", "classifier", "model"
 LARGE_BASE_BYTES = 50 * 10**6
 # By run folder, the custom networks with which this process has trained or loaded it.
 _NETWORKS_OF: dict[Path, Mapping[str, Any]] = {}
-# The same as modules, built at the end of a run. They may be large, so they live only as long as its `Run`.
+# The functions with which it has trained there, and which a prediction needs; None for one that it had not.
+_FUNCTIONS_OF: dict[Path, Mapping[str, Any]] = {}
+# The networks as modules, built at the end of a run. They may be large, so they live only as long as its `Run`.
 _BUILT: weakref.WeakKeyDictionary[Run, Mapping[str, Any]] = weakref.WeakKeyDictionary()
 
 
@@ -63,6 +65,44 @@ class Run:
     def network(self, worker: int | None = None, best: bool = False, model: str | None = None) -> Any:
         """The trained generator (its EMA) or classifier, a `torch.nn.Module`; see `load`."""
         return load(self.folder, worker, best, model)
+
+    def predict(
+        self,
+        inputs: Any,
+        out: str | Path | None = None,
+        *,
+        worker: int | None = None,
+        model: str | None = None,
+        device: str = "auto",
+        window: Sequence[float] | None = None,
+        as_samples: bool = False,
+        code: str | Path | None = None,
+    ) -> Any:
+        """Apply the model to new data, as `degan predict`; `folder` may also be a file of `degan export`.
+
+        Args:
+            inputs: a file or a folder, or a list of them; or an array, or a dict of arrays, as an .npz file has them.
+            out: a .csv or .npz file to write.
+            code: the file with the custom code, where this process has not trained or loaded the run.
+
+        Returns:
+            A `degan.prediction.run.Predictions`: `files`, `predictions`, `probabilities` or `outputs`, and `failed`.
+
+        Raises:
+            UsageError: the model cannot be used, or no sample can be read.
+        """
+        from degan.prediction.run import Request, as_inputs, predict
+
+        folder, written = Path(self.folder), None if out is None else Path(out)
+        name = model_names.of_arguments(model)
+        request = Request(folder, as_inputs(inputs), written, worker, name, device, window, as_samples)
+        user_code.use(None if code is None else str(code))
+        parts = {} if code else {**_networks_of(folder), **_FUNCTIONS_OF.get(folder.resolve(), {})}
+        with user_code.using(parts):
+            result = predict(request, keeps_answers=True)
+        for line in [*result.notes, *(f"no prediction for {name}: {why}" for name, why in result.failed.items())]:
+            log.warning("%s", line)
+        return result
 
     def metrics(self) -> list[dict[str, Any]]:
         """One map for each measured value: worker, step, metric, value."""
@@ -140,6 +180,10 @@ def train(
         else:
             in_process.run_all(settings, folder, resume)
     networks = _NETWORKS_OF[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
+    # Data that is no function of a root reads nothing new, and may be large.
+    make = user_code.optional("dataset")
+    functions = {"loss": loss, "collate_fn": collate_fn, "dataset": make if make is not None and make.root else None}
+    _FUNCTIONS_OF[folder.resolve()] = functions
     for replaced in [run for run in _BUILT if run.folder.resolve() == folder.resolve()]:
         del _BUILT[replaced]
     run = Run(folder)
@@ -186,8 +230,11 @@ def join(
 def load(run: str | Path, worker: int | None = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
     """A trained `torch.nn.Module`, on the CPU and in evaluation mode: a generator's EMA, or a classifier.
 
+    Its attribute `description` is a dict with its classes, its inputs and their preprocessing. Where a custom network
+    has an attribute of that name, it is `degan_description`.
+
     Args:
-        run: the run folder.
+        run: the run folder, or a file of `degan export`.
         worker: whose; None for the lowest that has a checkpoint.
         best: of the checkpoint that measured best, instead of the newest.
         name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
@@ -197,26 +244,30 @@ def load(run: str | Path, worker: int | None = None, best: bool = False, name: s
     Raises:
         UsageError: there is no such run, or no checkpoint in it.
     """
-    from degan.models import endings, layer_modes
-    from degan.storage.artifacts.saved import Saved
+    from degan.models import layer_modes
+    from degan.storage.artifacts.exporting import for_user
 
     folder = Path(run)
     if isinstance(parts.get("model"), str) and name is None:
         name = parts.pop("model")
     if parts:
         user_code.give(parts)
-    networks = parts or _BUILT.get(Run(folder)) or _NETWORKS_OF.get(folder.resolve(), {})
+    networks = parts or _networks_of(folder)
     with user_code.using(networks):
-        network = endings.remove_corrections(Saved.load(folder, worker, model_names.of_arguments(name, best)).network)
+        network = for_user(folder, worker, model_names.of_arguments(name, best))
     layer_modes.hand_out(network)
     if parts:
         _NETWORKS_OF[folder.resolve()] = parts
-    elif not networks and not user_code.facts() and _has_custom_networks(folder):
+    elif not networks and not user_code.facts() and folder.is_dir() and _has_custom_networks(folder):
         log.warning(
             "%s is loaded into the networks of another run of this process; if it has others, give them to degan.load",
             folder,
         )
     return network
+
+
+def _networks_of(folder: Path) -> Mapping[str, Any]:
+    return _BUILT.get(Run(folder)) or _NETWORKS_OF.get(folder.resolve(), {})
 
 
 def _has_custom_networks(folder: Path) -> bool:

@@ -371,7 +371,8 @@ def part(name: str, key: str) -> Any:
 
 def optional(name: str) -> Any:
     """A part as it was given; None where there is none."""
-    return _Process.code.parts.get(name)
+    earlier = _EARLIER.get() or {}
+    return earlier[name] if name in earlier else _Process.code.parts.get(name)
 
 
 def refusal(name: str, function: Any, why: str) -> UsageError:

@@ -69,6 +69,7 @@ TYPED = {
     "generate": "generate run --count 4 --out samples.png",
     "evaluate": "evaluate classifier",
     "export": "export run --out generator.safetensors",
+    "predict": "predict classifier samples.png --out predictions.csv",
     "ensemble": "ensemble cells --out mixture --size 2 --samples 64 --generations 2",
     "distill": "distill taught --stage evaluate",
     "privacy": "privacy gossip",

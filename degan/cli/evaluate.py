@@ -17,7 +17,7 @@ def main(argv: list[str]) -> int:
 
 def _parser() -> console.Parser:
     parser = console.Parser(prog="python -m degan.evaluate", description="Evaluate a run's newest checkpoints.")
-    parser.add_argument("run", metavar="RUN", help="a run folder")
+    parser.add_argument("run", metavar="RUN", help="a run folder, or a file of degan export")
     user_code.add_option(parser)
     parser.add_argument("--worker", type=int, metavar="N", help="only this worker (default: all)")
     parser.add_argument(

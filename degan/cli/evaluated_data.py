@@ -80,6 +80,19 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     return Chosen(external, is_unseen, (*notes, *seen))
 
 
+def check_preprocessing(settings: Experiment, saved: Saved) -> None:
+    """Refuse data that its own range would scale otherwise than an export's training. Raises UsageError."""
+    known = saved.description.preprocessing.scales
+    for kind, scale in () if settings.data.window else dataset(settings.data).scales.items():
+        if kind not in known or (known[kind].low, known[kind].high) != (scale.low, scale.high):
+            had = f"by {known[kind]}" if kind in known else "by no recorded range"
+            window = f"{known[kind].low!r},{known[kind].high!r}" if kind in known else "LOW,HIGH"
+            raise UsageError(
+                f"this data would scale its {kind} by {scale}, and the training has scaled them {had}; add "
+                f"--set 'data.window=[{window}]'"
+            )
+
+
 def _with_classes(settings: Experiment, saved: Saved, external: bool = False) -> Experiment:
     """The settings that read the data into the model's classes and channels."""
     values = msgspec.structs.asdict(settings.data)

@@ -6,6 +6,7 @@ import argparse
 import functools
 import json
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -35,7 +36,7 @@ from degan.reports.run_page import run_page
 from degan.reports.text import many
 from degan.runtime import baseline
 from degan.settings.loading import FILE
-from degan.storage.artifacts import mixture
+from degan.storage.artifacts import mixture, model_file
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import STUDENT, settings_of
 from degan.storage.artifacts.saved import Saved
@@ -59,6 +60,8 @@ def evaluate(arguments: argparse.Namespace) -> int:
         raise UsageError("--mean averages all workers; remove --worker")
     if arguments.baseline and (arguments.part or arguments.model):
         raise UsageError("--baseline compares the final models on the test part; leave --part, --model and --best out")
+    if model_file.is_file(run):
+        return _evaluate_export(run, overrides, arguments)
     if arguments.baseline:
         return _evaluate_baselines(run, overrides, arguments)
     if Saved.stored_as(run, arguments.model) == "mixture":
@@ -93,6 +96,27 @@ def evaluate(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
+    """An export names no data, so `--set` does."""
+    if arguments.baseline or arguments.mean:
+        raise UsageError(f"--baseline and --mean need the workers of a run; name its folder, not {file}")
+    saved = Saved.load(file, arguments.worker, arguments.model)
+    with tempfile.TemporaryDirectory() as folder:
+        (stored := Path(folder, FILE)).write_text(degan.settings.dump(saved.settings), encoding="utf-8")
+        settings = degan.settings.load(stored, overrides, is_start=False)
+    if arguments.part == "valid" or "utility" in settings.run.metrics:
+        raise UsageError(f"--part valid and the utility need the parts of the run; name its folder, not {file}")
+    if settings.data.name == "folder" and settings.data.folder is None:
+        raise UsageError(f"{file} names no data; add --set data.root=DIR")
+
+    bench = _Bench(file, settings, saved, arguments)
+    bench.check(saved)
+    evaluated_data.check_preprocessing(bench.settings, saved)
+    bench.announce()
+    _show(file.name, saved.worker, saved.step, bench.measure(saved), arguments.json)
+    return 0
+
+
 class _Bench:
     """The data of one root, and the evaluator of models on it. Raises UsageError: the data cannot be used."""
 
@@ -102,7 +126,7 @@ class _Bench:
             settings = msgspec.structs.replace(
                 settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
             )
-        self._settings, self._arguments = settings, arguments
+        self.settings, self._arguments = settings, arguments
         self._evaluator = evaluator_of(settings, arguments.inception)
         self._has_utility = _check_utility(settings, saved.settings)
         self._shard_of = _shards(settings)
@@ -111,7 +135,7 @@ class _Bench:
 
     def announce(self) -> None:
         """Say what is measured."""
-        settings, arguments = self._settings, self._arguments
+        settings, arguments = self.settings, self._arguments
         for note in self._notes:
             _warn(note)
 
@@ -125,8 +149,8 @@ class _Bench:
 
     def _cases_of(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
         cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
-        if cases is None or not len(cases) and not self._settings.data.site_roots:
-            where = self._settings.data.folder or self._settings.data.name
+        if cases is None or not len(cases) and not self.settings.data.site_roots:
+            where = self.settings.data.folder or self.settings.data.name
             raise UsageError(
                 f"{where} has no {self._arguments.part or 'test'} part; add --set data.root=DIR for other data"
             )
@@ -138,11 +162,11 @@ class _Bench:
 
     @functools.cached_property
     def _data(self) -> Found:
-        return prepare(self._settings.data)
+        return prepare(self.settings.data)
 
     def check(self, saved: Saved) -> None:
         """Refuse a model that does not fit the data, and say if it was trained on other data."""
-        saved.check_data(self._settings, self._evaluator.sample_shape, self._evaluator.classes)
+        saved.check_data(self.settings, self._evaluator.sample_shape, self._evaluator.classes)
         names = () if self._cases is None else self._cases.source.class_names
         if saved.class_names and names and names != saved.class_names:
             raise UsageError(
@@ -150,7 +174,7 @@ class _Bench:
                 f"{', '.join(names)}; number the labels as in the training"
             )
         # An older checkpoint does not name its data.
-        if not self._settings.data.is_external and saved.data_digest not in (None, self._digest(saved)):
+        if not self.settings.data.is_external and saved.data_digest not in (None, self._digest(saved)):
             _warn(
                 f"worker {saved.worker} was trained on other data: {saved.data_summary} (digest {saved.data_digest}); "
                 f"the metrics are for {self._data.summary()} (digest {self._data.digest})"
@@ -160,7 +184,7 @@ class _Bench:
         return None if saved.data_digest is None else self._data.digest
 
     def measure(self, saved: Saved) -> list[Metric]:
-        evaluator, arguments, is_external = self._evaluator, self._arguments, self._settings.data.is_external
+        evaluator, arguments, is_external = self._evaluator, self._arguments, self.settings.data.is_external
         if isinstance(evaluator, TaskEvaluator):
             return evaluator.evaluate(saved.network, self._cases)
         metrics = saved.measure(evaluator.evaluate, torch.Generator().manual_seed(arguments.seed))

@@ -26,7 +26,7 @@ def main(argv: list[str]) -> int:
 
 def _parser() -> console.Parser:
     parser = console.Parser(prog="python -m degan.generate", description="Generate samples from a trained generator.")
-    parser.add_argument("run", metavar="RUN", help="a run folder")
+    parser.add_argument("run", metavar="RUN", help="a run folder, or a file of degan export")
     user_code.add_option(parser)
     parser.add_argument(
         "--worker", type=int, metavar="N", help="use this worker's generator (default: the first that has one)"
@@ -89,6 +89,8 @@ def _check(words: argparse.Namespace, kind: str) -> None:
         raise UsageError("--mixture takes the mixture of a cell; choose it by --cell, without --worker")
     if words.cell is not None and words.model != "mixture":
         raise UsageError("--cell chooses a mixture; add --mixture")
+    if (words.dataset or words.drop_copies) and Path(words.run).is_file():
+        raise UsageError("--dataset and --drop-copies check against the run's data; name its folder, not an export")
     if words.dataset and kind != "folder":
         raise UsageError(f"--dataset writes a folder, and --out {words.out} is a file; use --out DIR/")
     if words.set and not (words.dataset or words.drop_copies):

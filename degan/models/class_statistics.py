@@ -31,6 +31,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from degan.models.conditional import in_passes, in_turn
 
 MIX, SUMS, COUNTS = "class_mix", "class_image_sums", "class_image_counts"
+# The buffers that `calibrated` adds.
+CALIBRATED = "class_means", "class_scales", "class_image_shifts"
 MEAN_SIDE = 16
 MOMENTUM = 1e-3
 # Below this count of a class, half precision on the wire leaves nothing of its mean image.

@@ -251,6 +251,19 @@ def _log(network: nn.Module, inputs: tuple[torch.Tensor, ...], probabilities: to
     return probabilities.float().clamp(min=torch.finfo(torch.float32).tiny ** 0.5).log()
 
 
+@contextlib.contextmanager
+def without_corrections(network: nn.Module) -> Iterator[None]:
+    """`remove_corrections` for a while."""
+    hooks = [(layer._forward_hooks, dict(layer._forward_hooks)) for layer in network.modules() if layer._forward_hooks]
+    remove_corrections(network)
+    try:
+        yield
+    finally:
+        for now, before in hooks:
+            now.clear()
+            now.update(before)
+
+
 def remove_corrections(network: nn.Module) -> nn.Module:
     """The network as its author wrote it, without the hooks of `correct`."""
     for layer in network.modules():

@@ -68,7 +68,7 @@ class Sampler:
             origin=origin,
             worker=owner,
             sample_shape=saved.sample_shape,
-            classes=_class_names(run, home, saved.classes) if is_conditional else (),
+            classes=_class_names(run, home, saved) if is_conditional else (),
             drawn=tuple(saved.drawn_classes) if is_conditional else (0,),
             data_digest=saved.data_digest,
             passes=passes,
@@ -128,9 +128,10 @@ class Sampler:
         return alike[0] if len(alike) == 1 else None
 
 
-def _class_names(run: Path, home: Path, classes: int) -> tuple[str, ...]:
-    """The names in the run's records, which need no data; the indices where it has none."""
-    return tuple(map(shown, named_classes.of_records(run, home, classes))) or tuple(map(str, range(classes)))
+def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:
+    """The names in the run's records or in an export, which need no data; the indices where there are none."""
+    names = named_classes.of_records(run, home, saved.classes) if run.is_dir() else saved.class_names
+    return tuple(map(shown, names)) or tuple(map(str, range(saved.classes)))
 
 
 def _integer(word: str) -> int | None:

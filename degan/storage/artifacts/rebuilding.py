@@ -14,9 +14,12 @@ from degan import models
 from degan.errors import UsageError
 from degan.models import classifiers
 from degan.models.class_mixture import ClassMixture, for_drawing
+from degan.models.class_statistics import CALIBRATED
 from degan.settings import Experiment
 from degan.settings.loading import FILE
+from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint
+from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.learner_state import below, load_tensors
 from degan.training.learner import State
 from degan.training.names import CLASSIFIER
@@ -70,6 +73,21 @@ def rebuilt(
     load_tensors(network, tensors)
     with seeded(spawn_seed(settings.seed, "weights")):
         return for_drawing(network, latent).eval()
+
+
+def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
+    """The network of a .safetensors or .pt file, as `rebuilt`. Raises UsageError: it has none that can be built."""
+    described, tensors = model_file.read(file)
+    settings, stream = described.experiment(), "student" if described.training.model == "student" else "weights"
+    is_mixture = settings.model is not None and "shares" in tensors and bool(below("members.0.", tensors))
+    # An exported generator has been calibrated. Doing so again makes room for the results, which the file then fills.
+    plain = {name: one for name, one in tensors.items() if settings.model is None or not name.endswith(CALIBRATED)}
+    try:
+        network = rebuilt(settings, described.sample_shape, described.classes, plain, is_mixture, stream)
+        load_tensors(network, tensors)
+    except ValueError as error:
+        raise UsageError(f"{file} does not fit its network: {str(error)[:300]}; use the --code of its run") from None
+    return described, network
 
 
 def student_of(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -17,11 +18,12 @@ from degan.errors import DamagedError, UsageError
 from degan.models.class_mixture import ClassMixture, drawn_classes
 from degan.models.conditional import in_passes, in_turns_of
 from degan.settings import Experiment
-from degan.storage.artifacts import own_models
+from degan.storage.artifacts import description, model_file, own_models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
+from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.learner_state import below
 from degan.storage.artifacts.mixture import Mixture
-from degan.storage.artifacts.rebuilding import rebuilt, settings_of, student_of
+from degan.storage.artifacts.rebuilding import of_export, rebuilt, settings_of, student_of
 from degan.storage.runs import choice, model_names, named_classes, sites, verdict
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
@@ -48,6 +50,7 @@ class Saved:
         name: by which it was asked for; None for the newest checkpoint.
         chosen: of a personal model, the candidate that it is.
         mixture: of a cellular run or an ensemble; `network` has the same members.
+        origin: the run folder, or the description in an export.
     """
 
     settings: Experiment
@@ -62,6 +65,16 @@ class Saved:
     name: Name | None = None
     chosen: str = ""
     mixture: Mixture | None = None
+    origin: Path | Description = Path()
+
+    @functools.cached_property
+    def description(self) -> Description:
+        """What the model says about itself."""
+        if isinstance(self.origin, Description):
+            return self.origin
+        settings, home = self.settings, self.origin / f"w{self.worker}"
+        training = Training(self.name, self.worker, self.step, settings.mode.algorithm, settings.workers)
+        return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
 
     @property
     def latent(self) -> int:
@@ -73,15 +86,19 @@ class Saved:
         """Read a model of a worker.
 
         Args:
+            run: its folder; or a .safetensors or .pt file of `degan export`.
             worker: None for the lowest that has a checkpoint, and of a mixture for the best cell.
             model: None for the newest whole checkpoint.
 
         Raises:
             UsageError: no run folder, or the model is not in it; says how to get it.
         """
+        if model_file.is_file(run):
+            check_no_choice(run, worker, model)
+            return cls._of_export(run)
         settings, stored = settings_of(run), cls.stored_as(run, model)
         if stored == "mixture":
-            return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model)
+            return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
         workers = range(settings.workers) if worker is None else (worker,)
         homes = {number: run / f"w{number}" for number in workers}
@@ -89,7 +106,7 @@ class Saved:
             _check_one_owner(run, stored, [number for number, home in homes.items() if (home / stored).is_dir()])
         for number, home in homes.items():
             if (saved := cls._stored(settings.at_site(number), number, home, stored)) is not None:
-                return replace(saved, name=model)
+                return replace(saved, name=model, origin=run)
         raise _missing(run, settings, worker, stored)
 
     @staticmethod
@@ -101,6 +118,22 @@ class Saved:
         stored = model_names.resolved(settings, model)
         is_checkpoint = sites.read(run) is not None or settings.mode.mixes_generators
         return None if stored in ("mixture", "student") and is_checkpoint else stored
+
+    @classmethod
+    def _of_export(cls, file: Path) -> Saved:
+        described, network = of_export(file)
+        training = described.training
+        return cls(
+            described.experiment(),
+            training.worker,
+            training.step,
+            network,
+            described.sample_shape,
+            described.classes,
+            class_names=described.class_names,
+            name=training.model,
+            origin=described,
+        )
 
     @classmethod
     def _stored(cls, settings: Experiment, worker: int, home: Path, name: Name | None) -> Saved | None:
@@ -282,6 +315,12 @@ class Saved:
         if self.settings.model is None:
             return evaluate(self.network)
         return evaluate(lambda count: self.sample(count, random))
+
+
+def check_no_choice(file: Path, worker: int | None, model: Name | None) -> None:
+    """Refuse to choose among the models of an export. Raises UsageError."""
+    if worker is not None or model is not None:
+        raise UsageError(f"{file} holds one model; leave out --worker and --model, or name the run folder")
 
 
 def _check_one_owner(run: Path, name: str, owners: Sequence[int]) -> None:
