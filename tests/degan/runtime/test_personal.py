@@ -52,7 +52,7 @@ def of_root(root, part):
 def study(out, first, steps=10, metrics=squared, resume=False, **run):
     settings = {
         "peers": 2,
-        "data": {"root": [first, "9:45:45"], "split": {"kind": "own"}, "batch_size": 2},
+        "data": {"root": [first, "9:46:45"], "split": {"kind": "own"}, "batch_size": 2},
         "optimiser": SGD,
         "mode": FEDERATED,
         "run": {"steps": steps, "evaluate_every": 0, "personal": True, **run},
