@@ -65,6 +65,10 @@ class SharedWeights(Learner):
         }
 
     @property
+    def blueprint(self) -> bytes:
+        return self.layout.packed()
+
+    @property
     def shapes(self) -> list[tuple[int, ...]]:
         return list(self.layers.values())
 

@@ -13,16 +13,20 @@ A tensor is looked up by its name each time, because a script may move or cast i
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import math
 import sys
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from degan.errors import UsageError
+from degan.errors import SettingsError, UsageError
 from degan.training.frozen import digest_of
 from degan.training.guard import LARGEST
 from degan.training.keep_local import local_tensors
@@ -40,6 +44,8 @@ WRAPPERS = {
 BATCH_COUNT = "num_batches_tracked"
 # Counters travel in one header.
 MOST_COUNTERS = 200
+# Bounds of a layout that comes from another machine.
+MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
 
 
 class Entry(NamedTuple):
@@ -52,7 +58,7 @@ class Entry(NamedTuple):
     @property
     def size(self) -> int:
         """Its number of float32 values."""
-        return torch.Size(self.shape).numel() * (2 if self.dtype.startswith("complex") else 1)
+        return math.prod(self.shape) * (2 if self.dtype.startswith("complex") else 1)
 
 
 class Layout(NamedTuple):
@@ -68,6 +74,26 @@ class Layout(NamedTuple):
         """Of the names and shapes. Sites may differ in their types."""
         entries = [[(one.names, one.shape) for one in group] for group in (self.trained, self.statistics)]
         return hashlib.sha256(repr((entries, self.counters)).encode()).hexdigest()[:16]
+
+    def packed(self) -> bytes:
+        """Small enough to travel with the final model."""
+        return zlib.compress(msgspec.json.encode(self))
+
+    @classmethod
+    def unpacked(cls, data: bytes) -> Layout:
+        """The inverse of `packed`. Raises ValueError: the data is none of its results."""
+        try:
+            layout = msgspec.json.decode(zlib.decompressobj().decompress(data, MOST_LAYOUT_BYTES), type=cls)
+        except (zlib.error, msgspec.DecodeError) as error:
+            raise ValueError(f"invalid layout of a script's tensors: {error}") from None
+        entries = (*layout.trained, *layout.statistics)
+        are_tensors = all(
+            one.names and min(one.shape, default=0) >= 0 and isinstance(vars(torch).get(one.dtype), torch.dtype)
+            for one in entries
+        )
+        if not are_tensors or sum(one.size for one in entries) > MOST_VALUES:
+            raise ValueError("invalid layout of a script's tensors")
+        return layout
 
 
 def networks_of(model: object) -> dict[str, nn.Module]:
@@ -117,6 +143,17 @@ def tensors_of(networks: Mapping[str, nn.Module]) -> Tensors:
     return {name: tensor for network, module in networks.items() for name, _, tensor in _walk(module, network)}
 
 
+def local_names(networks: Mapping[str, nn.Module], patterns: Sequence[str], is_strict: bool = True) -> set[str]:
+    """The names of the tensors that `keep_local` names. Raises SettingsError: a pattern matches none, if strict."""
+    found: set[str] = set()
+    for pattern in patterns:
+        with contextlib.nullcontext() if is_strict else contextlib.suppress(SettingsError):
+            paths = local_tensors([pattern], networks)
+            for network, module in networks.items():
+                found.update(name for name, path, _ in _walk(module, network) if path in paths[network])
+    return found
+
+
 def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if is_lazy(tensor) or tensor.is_meta:
         raise UsageError(f"{name} has no values yet; call the model once, or load its weights, before degan.rounds")
@@ -144,18 +181,12 @@ class ScriptTensors:
         tensors = tensors_of(networks)
         for name, tensor in tensors.items():
             _check_usable(name, tensor)
-        paths = local_tensors(keep_local, networks)
-        local = {
-            id(tensor)
-            for network, module in networks.items()
-            for _, path, tensor in _walk(module, network)
-            if path in paths[network]
-        }
+        local = local_names(networks, keep_local)
 
         parameters = {id(one) for module in networks.values() for one in module.parameters()}
         if not any(one.requires_grad for one in tensors.values() if id(one) in parameters):
             raise UsageError("all parameters of the model are frozen; call requires_grad_(True) before degan.rounds")
-        shared = {name: one for name, one in tensors.items() if id(one) not in local}
+        shared = {name: one for name, one in tensors.items() if name not in local}
         weights = {name: one for name, one in shared.items() if id(one) in parameters}
         buffers = {name: one for name, one in shared.items() if name not in weights}
 

@@ -28,7 +28,6 @@ from degan.worker.process.origin import OWN_PROCESS, Origin
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import Progress
 from degan.worker.rehearse import rehearse
-from degan.worker.script.setup import ScriptSetup
 from degan.worker.setup import Setup
 from peers.chaos.faults import Plan
 from peers.errors import BusError, DisagreementError, DuplicateError, LeaseExpiredError, PeersError, SetupError
@@ -43,7 +42,7 @@ class Incarnation:
         resume: `latest`, or the folder of a checkpoint; None for a fresh start.
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.
-        build: makes the setup, where that is not made from the settings, as for a script.
+        build, conclude: make the setup and the verdict, where the settings alone do not, as for a script.
     """
 
     settings: degan.settings.Experiment
@@ -56,6 +55,7 @@ class Incarnation:
     may_take_over: bool = False
     is_first: bool = True
     build: Callable[[], Setup] | None = None
+    conclude: Callable[[Setup, Path, int, Console, Signals | ThreadSignals], None] | None = None
 
     @property
     def folder(self) -> Path:
@@ -149,10 +149,7 @@ class Incarnation:
             setup.finish(None if loop.has_left else step)
             self.console.record("stopped" if loop.has_left else "finished")
             site_report.leave(setup, self.out, step, self.console.warn)
-            if isinstance(setup, ScriptSetup):
-                setup.conclude(self.out, step, self.console, self.signals)
-            else:
-                verdict.conclude(setup, self.out, step, self.console, self.signals)
+            (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
             if settings.run.share_verdict and not loop.has_left:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)

@@ -130,7 +130,7 @@ class WorkerRounds(Rounds):
         kept = self._ranks.gather(self._kept.saved())
         if self.site is not None:
             self.site.kept = kept
-            self.site.prepare(self._tensors, samples)
+            self.site.prepare(self._tensors, samples, call.refusal)
 
     def _advance(self, has_trained: bool) -> None:
         try:

@@ -11,7 +11,8 @@ from __future__ import annotations
 import dataclasses
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import NoReturn
 
 from degan import user_code
@@ -22,9 +23,12 @@ from degan.training.kept_state import Kept
 from degan.training.protocol import LeftError
 from degan.training.script_learner import ScriptLearner
 from degan.training.script_tensors import ScriptTensors
+from degan.worker.console import Console
 from degan.worker.incarnation import Incarnation
+from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.script.setup import ScriptSetup
 from degan.worker.script.turns import Ended, Exited, Finished, Left, Stopped, ToScript, ToWorker, Train, Trained, Turns
+from degan.worker.setup import Setup
 
 
 class StopScript(SystemExit):
@@ -79,8 +83,9 @@ class Site:
             self.settings = with_steps(self.settings, rounds)
         return self.settings.run.steps
 
-    def prepare(self, tensors: ScriptTensors, samples: int) -> None:
-        """Make the learner. Raises UsageError: the tensors cannot be shared."""
+    def prepare(self, tensors: ScriptTensors, samples: int, at_call: Callable[[UsageError], UsageError]) -> None:
+        """Make the learner; `at_call` adds the user's line to an error. Raises UsageError: the tensors are unusable."""
+        self._at_call = at_call
         self.learner = ScriptLearner(tensors, samples, self._take_pass, is_alone=self.settings.workers == 1)
         user_code.give_classes(vars(sys.modules["__main__"]))
         if self.settings.workers > 1 and any(one.dtype in ("float64", "complex128") for one in tensors.layout.trained):
@@ -129,6 +134,8 @@ class Site:
         while self._newest is not None and not isinstance(self._newest, Ended):
             self.answer(Exited(error))
         result = self._newest.result if self._newest is not None else 0
+        if isinstance(result, UsageError) and result is not error and not self.step:
+            raise self._at_call(result)
         if isinstance(result, BaseException):
             raise result
         if error is not None:
@@ -138,7 +145,9 @@ class Site:
     # --- from the worker's thread -------------------------------------------------------------
 
     def _work(self) -> None:
-        incarnation = dataclasses.replace(self._first, settings=self.settings, build=self._build)
+        incarnation = dataclasses.replace(
+            self._first, settings=self.settings, build=self._build, conclude=self._conclude
+        )
         try:
             if self._is_dry:
                 incarnation.dry_run()
@@ -149,6 +158,10 @@ class Site:
     def _build(self) -> ScriptSetup:
         self._setup = ScriptSetup.of(self.settings, self.worker, self.learner, self)
         return self._setup
+
+    def _conclude(self, _: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+        assert self._setup is not None, "the worker has trained"
+        self._setup.conclude(run, step, console, signals)
 
     def _take_pass(self) -> dict[str, float]:
         answer = self._turns.to_script(Train(self.next_step))

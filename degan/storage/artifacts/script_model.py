@@ -1,0 +1,197 @@
+"""The result of a script's run: tensors by name. Only the script has the networks that they belong to."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import load_file, save
+from torch import nn
+
+from degan.errors import DamagedError, UsageError
+from degan.settings.loading import FILE
+from degan.storage.artifacts import own_models
+from degan.storage.artifacts.checkpoints import FROZEN, FROZEN_FILE, Checkpoint, Checkpoints
+from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.runs import model_names, sites
+from degan.storage.runs.model_names import Name
+from degan.training.frozen import digest_of
+from degan.training.names import CLASSIFIER
+from degan.training.script_learner import copy_into
+from degan.training.script_tensors import Tensors, local_names, networks_of, tensors_of
+from degan.utils.atomic import write_whole
+
+log = logging.getLogger(__name__)
+
+# The key of `Origin` in an export's metadata.
+KEY = "degan_script"
+ONLY_TENSORS = (
+    "its networks and its data are in your script, so degan has only the weights; use degan export RUN --out "
+    "model.safetensors, or degan.load(RUN, model)"
+)
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """Where the tensors come from, and which ones they lack.
+
+    Attributes:
+        model: the name by which they were chosen; None for the newest checkpoint.
+        is_single: whether they are those of one network, and not of a dict.
+        frozen: the digest of the frozen parameters, if these are missing; else "".
+        is_shared_only: whether they are the organiser's, who has only what the sites have sent.
+        keep_local: the patterns of the run.
+    """
+
+    worker: int
+    step: int
+    model: str | None
+    is_single: bool
+    frozen: str = ""
+    is_shared_only: bool = False
+    keep_local: tuple[str, ...] = ()
+
+
+def is_of_script(path: Path) -> bool:
+    """Whether a run folder or an exported file is that of a script."""
+    if (path / FILE).is_file():
+        return settings_of(path).is_script
+    with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
+        return KEY in (file.metadata() or {})
+    return False
+
+
+class ScriptModel(NamedTuple):
+    """One model of a script's run; the tensors are named NETWORK.TENSOR."""
+
+    tensors: Tensors
+    origin: Origin
+
+    @classmethod
+    def load(cls, path: Path, worker: int | None = None, model: Name | None = None) -> ScriptModel:
+        """Read a model of a run, or an export. Raises UsageError: it is not there."""
+        if not path.is_dir():
+            if worker is not None or model is not None:
+                raise UsageError(f"{path} has one model; choose a worker or a model when you export it")
+            return cls._of_file(path)
+
+        settings = settings_of(path)
+        if model not in (None, "joint", *model_names.OWN):
+            raise UsageError(
+                f"{path}: a script's run has no model {model}; it has joint, and may have personal and alone"
+            )
+        own = model if model in model_names.OWN else None
+        numbers = range(settings.workers) if worker is None else [worker]
+        found = [number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()]
+        if not found:
+            whose = "any worker" if worker is None else f"worker {worker}"
+            fix = (
+                f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "has it trained?"
+            )
+            raise UsageError(f"{path} has no {f'model {own}' if own else 'checkpoint'} of {whose}; {fix}")
+        if own and len(found) > 1:
+            raise UsageError(f"{path} has a model {own} for each worker; choose one by --worker {found[0]} and so on")
+
+        # A worker that has left early has an older model than the others.
+        number = max(found, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
+        home = path / f"w{number}"
+        checkpoint = _newest(Checkpoints(home / (own or "checkpoints"), 1))
+        if own and not own_models.is_current(home, checkpoint):
+            raise UsageError(f"{path} has trained on since its model {own} was made; resume it to the end")
+
+        digest = checkpoint.values.get(FROZEN) or ""
+        frozen = _frozen(home / FROZEN_FILE.format(digest), digest)
+        origin = Origin(
+            worker=number,
+            step=checkpoint.step,
+            model=model,
+            is_single=all(name.startswith(f"{CLASSIFIER}.") for name in (*checkpoint.model, *frozen)),
+            frozen="" if frozen else digest,
+            is_shared_only=sites.WEIGHTS in checkpoint.values,
+            keep_local=settings.keep_local,
+        )
+        return cls(checkpoint.model | frozen, origin)
+
+    @classmethod
+    def _of_file(cls, path: Path) -> ScriptModel:
+        try:
+            with safe_open(path, "pt") as file:
+                origin = msgspec.json.decode(file.metadata()[KEY], type=Origin)
+            prefix = f"{CLASSIFIER}." if origin.is_single else ""
+            return cls({prefix + name: one for name, one in load_file(path).items()}, origin)
+        except (OSError, SafetensorError, KeyError, TypeError, msgspec.DecodeError) as error:
+            raise UsageError(f"{path} is not an export of a script's run: {error}") from None
+
+    @property
+    def lacks(self) -> str:
+        """The tensors that are not here, in words; "" for none."""
+        origin = self.origin
+        frozen = ["the frozen parameters"] if origin.frozen else []
+        return " and ".join(frozen + ([f"{', '.join(origin.keep_local)} (keep_local)"] if self._lacks_local else []))
+
+    @property
+    def _lacks_local(self) -> bool:
+        return self.origin.is_shared_only and bool(self.origin.keep_local)
+
+    def export(self, out: Path) -> None:
+        """Write the tensors by the names of the model's `state_dict`, or of a `ModuleDict` of the networks.
+
+        Raises:
+            UsageError: the ending asks for another format than safetensors.
+            OSError: the file cannot be written.
+        """
+        if out.suffix != ".safetensors":
+            raise UsageError(f"--out {out}: a {out.suffix} file needs the networks of the run; {ONLY_TENSORS}")
+        prefix = f"{CLASSIFIER}." if self.origin.is_single else ""
+        tensors = {name.removeprefix(prefix): one for name, one in self.tensors.items()}
+        out.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(out, save(tensors, {"format": "pt", KEY: msgspec.json.encode(self.origin).decode()}))
+
+    def into(self, model: nn.Module | Mapping[str, nn.Module]) -> None:
+        """Give the user's networks these values, in place; of a dict some networks are enough.
+
+        Raises:
+            UsageError: they have other layers or frozen parameters; they are unchanged then.
+        """
+        networks, origin = networks_of(model), self.origin
+        known = list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
+        if not origin.is_single and CLASSIFIER in networks and CLASSIFIER not in known:
+            raise UsageError(f"the run has the networks {', '.join(known)}; give a dict, as {{{known[0]!r}: network}}")
+
+        tensors = tensors_of(networks)
+        saved = {name: one for name, one in self.tensors.items() if name.partition(".")[0] in networks}
+        local = local_names(networks, origin.keep_local, is_strict=False) if self._lacks_local else set()
+        absent = {name: one for name, one in tensors.items() if name not in saved and name not in local}
+        frozen = {name: one for name, one in absent.items() if isinstance(one, nn.Parameter) and origin.frozen}
+        if origin.frozen and digest_of(frozen) != origin.frozen:
+            raise UsageError(
+                "the run was trained on other frozen parameters than your model has, or on other layers; build the "
+                "model as the script does, with the same pretrained weights"
+            )
+
+        # The organiser has no buffer that a site keeps to itself, such as one of whole numbers.
+        buffers = [name for name, one in absent.items() if not isinstance(one, nn.Parameter) and origin.is_shared_only]
+        copy_into(tensors, saved, optional=[*frozen, *local, *buffers])
+        if local:
+            log.warning("%s stayed at the sites (keep_local), and is not loaded", ", ".join(origin.keep_local))
+
+
+def _newest(checkpoints: Checkpoints) -> Checkpoint:
+    """The newest whole checkpoint. Raises DamagedError: there is none."""
+    oldest, *others = checkpoints.steps()
+    for step in reversed(others):
+        with contextlib.suppress(DamagedError):
+            return checkpoints.load(step)
+    return checkpoints.load(oldest)
+
+
+def _frozen(path: Path, digest: str) -> Tensors:
+    """The frozen parameters in a worker's folder; none where they are missing or damaged."""
+    with contextlib.suppress(OSError, SafetensorError):
+        if digest and digest_of(tensors := load_file(path)) == digest:
+            return tensors
+    return {}
