@@ -19,6 +19,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Integral
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -227,7 +228,7 @@ def join(
     return Run(folder)
 
 
-def load(run: str | Path, worker: int | None = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
+def load(run: str | Path, worker: Any = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
     """A trained `torch.nn.Module`, on the CPU and in evaluation mode: a generator's EMA, or a classifier.
 
     Its attribute `description` is a dict with its classes, its inputs and their preprocessing. Where a custom network
@@ -235,7 +236,8 @@ def load(run: str | Path, worker: int | None = None, best: bool = False, name: s
 
     Args:
         run: the run folder, or a file of `degan export`.
-        worker: whose; None for the lowest that has a checkpoint.
+        worker: whose; None for the lowest that has a checkpoint. For a script's run this or `model=` is your
+            network, or a dict of them, which gets the weights in place and is returned.
         best: of the checkpoint that measured best, instead of the newest.
         name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
             `model="personal"` means the same.
@@ -245,11 +247,19 @@ def load(run: str | Path, worker: int | None = None, best: bool = False, name: s
         UsageError: there is no such run, or no checkpoint in it.
     """
     from degan.models import layer_modes
+    from degan.storage.artifacts import script_model
     from degan.storage.artifacts.exporting import for_user
 
     folder = Path(run)
     if isinstance(parts.get("model"), str) and name is None:
         name = parts.pop("model")
+    if not isinstance(worker, Integral | None):
+        worker, parts = None, {"model": worker, **parts}
+    if script_model.is_of_script(folder):
+        if parts.keys() != {"model"}:
+            raise UsageError(f"{run} was trained by a script; give its network: degan.load(RUN, model)")
+        script_model.ScriptModel.load(folder, worker, model_names.of_arguments(name, best)).into(parts["model"])
+        return parts["model"]
     if parts:
         user_code.give(parts)
     networks = parts or _networks_of(folder)

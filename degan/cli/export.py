@@ -51,6 +51,14 @@ def _export(words: argparse.Namespace) -> int:
     from degan.cli import model_card
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
+    from degan.storage.artifacts.script_model import ScriptModel, is_of_script
+
+    if is_of_script(words.run):
+        found = ScriptModel.load(words.run, words.worker, words.model)
+        found.export(words.out)
+        lacks = f"; it lacks {found.lacks}, so load it by degan.load(FILE, model)" if found.lacks else ""
+        print(f"worker {found.origin.worker} after step {found.origin.step} in {words.out}{lacks}")
+        return 0
 
     saved = Saved.load(words.run, words.worker, words.model)
     described, difference = export(saved, words.out)

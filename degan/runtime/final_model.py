@@ -61,10 +61,11 @@ class Taken(NamedTuple):
 
 
 class Form(NamedTuple):
-    """What the networks were built for."""
+    """What the networks were built for; `blueprint` is as of `Learner`."""
 
     sample_shape: tuple[int, ...]
     classes: int
+    blueprint: bytes = b""
 
 
 class Left(NamedTuple):
@@ -211,7 +212,8 @@ def give(
         return
 
     vectors, counters = state
-    form = {"sample_shape": list(learner.sample_shape), "classes": classes}
+    form: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
+    form |= {"blueprint": learner.blueprint} if learner.blueprint else {}
     post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **form})
     bus.keep(board, settings.bus.keep_result_h * 3600)
 
@@ -451,7 +453,9 @@ def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> Left | None:
     _, values = read_state(layout_of(theirs, {}), Posted(posted.round, posted.entries[:1]), (), BufferPool())
     if "sample_shape" not in values:
         raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
-    return Left(slot, theirs, Form(tuple(values["sample_shape"]), values["classes"]), posted)
+    return Left(
+        slot, theirs, Form(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")), posted
+    )
 
 
 # --- waiting --------------------------------------------------------------------------------------------

@@ -56,6 +56,7 @@ class Training:
         noted: the names of all notes so far.
         taken: by section, the steps of its optimiser in this step of the algorithm.
         is_fresh: whether the newest gradient of this worker was usable, so that a result of zeros counts as well.
+        is_in_pass: whether the learner's own pass has begun, and has no result.
         counters: loaded with a `model` that has the moments of the optimisers.
         copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
         is_loading: whether `load` and `load_model` change the networks; False while `start` runs again at a resume.
@@ -93,7 +94,7 @@ class Training:
         self.noted: set[str] = set()
         self._notes: dict[str, float] = {}
         self.taken: Counter[Section] = Counter()
-        self.is_fresh = False
+        self.is_fresh = self.is_in_pass = False
         self.counters: Counters = {}
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
@@ -236,7 +237,9 @@ class Training:
             return 0
         self.writes.before_change()
         if self.learner.own_pass is not None and correct is None:
+            self.is_in_pass = True
             self.losses.update(self.learner.own_pass() | self._notes)
+            self.is_in_pass = False
             return 1
         sums: dict[str, float] = {}
         steps = skipped = 0

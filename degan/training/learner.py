@@ -100,6 +100,7 @@ class Learner:
     samples = 1
     has_skipped = False
     starts_alike = True
+    blueprint = b""
     own_pass: Callable[[], dict[str, float]] | None = None
 
     def __init__(
@@ -528,6 +529,13 @@ class Learner:
                 is_count = buffer.numel() == 1 and not buffer.is_floating_point() and not buffer.is_complex()
                 if is_count and name not in flat.local_names:
                     yield f"{network}.{name}", buffer
+
+    def model_tensors(self) -> State:
+        return {
+            f"{network}.{name}": tensor.detach().cpu().clone(memory_format=torch.contiguous_format)
+            for network, module in self.saved_modules.items()
+            for name, tensor in module.state_dict().items()
+        }
 
     def local_state(self) -> tuple[State, Counters]:
         """For a checkpoint: the moments of the local tensors' optimisers, on the CPU, and their counters."""

@@ -19,14 +19,15 @@ from degan.errors import UsageError
 from degan.runtime import connect, final_model
 from degan.runtime.on_end import leaders_mixture
 from degan.settings import Experiment
-from degan.storage.artifacts import learner_state
-from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
+from degan.storage.artifacts.checkpoints import FROZEN, Checkpoint, Checkpoints
 from degan.storage.runs import choice, provenance, sites
 from degan.storage.runs.folder import SHARDS
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.provenance import Vote
 from degan.training import build
 from degan.training.learner import Learner
+from degan.training.script_learner import SharedWeights
+from degan.training.script_tensors import Layout
 from degan.utils import console
 from degan.utils.atomic import write_whole
 from peers.bus.door import Bus
@@ -49,6 +50,8 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     """
 
     def learner_for(form: final_model.Form) -> Learner:
+        if settings.is_script:
+            return SharedWeights(Layout.unpacked(form.blueprint))
         return build.build(settings, form.sample_shape, form.classes, 0, torch.device("cpu"))
 
     study = sites.read(run) or sites.Study([])
@@ -105,12 +108,12 @@ def _save(
     if settings.classifier or settings.conditional:
         values[CLASS_NAMES] = list(settings.data.classes)
     values["experiment"] = provenance.experiment_of(settings)
-    checkpoints.save(
-        Checkpoint(step, learner_state.model_tensors(learner), {}, values, degan.settings.agreed(settings))
-    )
+    if form.blueprint:
+        values[FROZEN] = Layout.unpacked(form.blueprint).frozen
+    checkpoints.save(Checkpoint(step, learner.model_tensors(), {}, values, degan.settings.agreed(settings)))
     # Names that the study does not declare stay at the sites.
     write_whole(checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []}))
-    if learner.is_personal:
+    if learner.is_personal or settings.is_script and settings.keep_local:
         _warn(f"{', '.join(settings.keep_local)} stayed at the sites (keep_local), and is untrained here")
 
 

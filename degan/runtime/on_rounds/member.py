@@ -15,8 +15,10 @@ from degan.runtime.on_rounds.peer_fields import answer_extras
 from degan.runtime.on_rounds.recovery import MISSED
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
+from degan.settings.script import LONGEST_PASS_S
 from degan.training import scaling
 from peers.chaos.attacks import Attack
+from peers.errors import LeaseExpiredError
 from peers.types import Received
 
 
@@ -54,6 +56,9 @@ class Member:
             elif self._shared.stands_by(step) and not self._shared.is_apart:
                 self._shared.read(received)
         except MISSED as error:
+            if self._link.mode.deadline.floor_s >= LONGEST_PASS_S:
+                # Without a deadline the leader waits for as long as this incarnation lives.
+                raise LeaseExpiredError(f"round {step}: {error}") from None
             self._log(f"round {step}: {error}; not taking part in it")
         losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
         if self._shared.stands_by(step) and self._shared.is_apart:

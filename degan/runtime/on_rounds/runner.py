@@ -283,7 +283,8 @@ class RoundsRunner(PeerRunner[Rounds]):
         if is_together:
             self._rounds.finish(self._state.step)
         else:
-            self._rounds.session.leave(self._state.step)
+            # The leader waits for the answer to a round that a goodbye names.
+            self._rounds.session.leave(self._state.step - self._training.is_in_pass)
 
     def hold_last_round(self) -> int:
         self._shared.hold()

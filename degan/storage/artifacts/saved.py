@@ -24,6 +24,7 @@ from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.learner_state import below
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import of_export, rebuilt, settings_of, student_of
+from degan.storage.artifacts.script_model import ONLY_TENSORS, is_of_script
 from degan.storage.runs import choice, model_names, named_classes, sites, verdict
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
@@ -93,6 +94,8 @@ class Saved:
         Raises:
             UsageError: no run folder, or the model is not in it; says how to get it.
         """
+        if is_of_script(run):
+            raise UsageError(f"{run} was trained by a script: {ONLY_TENSORS}")
         if model_file.is_file(run):
             check_no_choice(run, worker, model)
             return cls._of_export(run)

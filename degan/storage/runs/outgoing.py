@@ -293,6 +293,8 @@ def _chooses_together(settings: Experiment) -> bool:
 
 
 def _final(settings: Experiment) -> list[str]:
+    if settings.is_script:
+        return [f"the final model ({_networks(settings)}) with the names and shapes of its tensors, for the organiser"]
     if isinstance(settings.mode, OneShot):
         return ["the student, if it trains one, for the leader of the study"]
     if isinstance(settings.mode, Cellular):
