@@ -337,7 +337,8 @@ def experiment_text(
         given_model, given_run = recipe.get("classifier", {}), {"steps": 2000, "personal": True}
     if model == "pretrained":
         given_run["steps"], of_mode = 1, ("fraction", "local_steps")
-        recipe = {"connect_timeout_s": CONNECT_TIMEOUT_S, "optimiser": {"lr": FINE_TUNING_LR}} | recipe
+        recipe.setdefault("connect_timeout_s", CONNECT_TIMEOUT_S)
+        recipe.setdefault("optimiser", {"lr": FINE_TUNING_LR})
         recipe["mode"] = {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {}
     given_data |= {"validation": VALIDATION if block == "classifier" else 0.1} | recipe.get("data", {})
     if "model" in recipe:

@@ -107,12 +107,11 @@ class PretrainedNetwork(nn.Module):
         nn.init.zeros_(self.head.weight)
         nn.init.zeros_(self.head.bias)
         self.digest, self.is_frozen, self.uses_cache = "", not fine_tune, False
-        self._cache = FeatureCache(self.digest)
+        self._cache = FeatureCache()
 
     def read(self, name: str) -> PretrainedNetwork:
         """This network with the pretrained weights of a name on the hub. Raises WeightsError."""
         self.digest = self.backbone.read(name)
-        self._cache = FeatureCache(self.digest)
         return self
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
@@ -122,7 +121,7 @@ class PretrainedNetwork(nn.Module):
 
     @torch.no_grad()
     def pretrained_features(self, images: torch.Tensor) -> torch.Tensor:
-        """The backbone's features (batch, FEATURES), through the cache; not for a backbone that has been fine-tuned."""
+        """The backbone's features (batch, FEATURES), through the cache; only until the backbone changes."""
         return self._cache.features_of(images, self.backbone)
 
     def with_head(self, weight: torch.Tensor, bias: torch.Tensor) -> PretrainedNetwork:

@@ -209,7 +209,7 @@ def fused(network: nn.Module) -> nn.Module:
     return found.to(memory_format=torch.channels_last)
 
 
-def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
+def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, is_empty: bool = False) -> nn.Module:
     """A fresh classifier, float32, in training mode, on the CPU; convolutions and dense layers start uniform.
 
     Weights come from torch's global generator: seed it with `torch.manual_seed` before the call.
@@ -219,6 +219,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int) 
         sample_shape: (channels, height, width), whatever `settings.image_size` is, because an own dataset has its own
             size; (values,) for points (`mlp` and `logistic`); (users, films) for ratings (`matrix_factorisation`).
         classes: number of classes, at least 2.
+        is_empty: the caller loads every tensor, so no pretrained weights are read.
 
     Raises:
         SettingsError: the classifier does not support samples of this shape, or there is only one class.
@@ -253,7 +254,8 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int) 
             raise SettingsError(
                 f"classifier.name: {name} needs grey or colour images, but these have {shape[0]} channels"
             )
-        return PretrainedNetwork(classes, settings.fine_tune).read(settings.features)
+        fresh = PretrainedNetwork(classes, settings.fine_tune)
+        return fresh if is_empty else fresh.read(settings.features)
     if len(shape) == 3:
         size.check(lambda: [_network(settings, shape, classes)], shape, f"classifier.name: {name}")
     network = _network(settings, shape, classes)

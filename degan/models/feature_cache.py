@@ -14,6 +14,7 @@ from typing import Any
 import safetensors.torch
 import torch
 import xxhash
+from torch import nn
 
 from degan.errors import UsageError
 from degan.utils.atomic import write_whole
@@ -26,32 +27,38 @@ LOCK_TIMEOUT_S = 120.0
 # The features of so many images stay in memory: about 300 MB of a ResNet-18's.
 MOST_REMEMBERED = 2**16
 
-Compute = Callable[[torch.Tensor], torch.Tensor]
-
 
 class FeatureCache:
-    """The features of the backbone whose weights have this digest. Copies of a network share one."""
+    """The features of one backbone, whose weights stay as they are at the first use. Copies of a network share one."""
 
-    def __init__(self, digest: str):
-        self._digest = digest
+    def __init__(self) -> None:
+        self._digest = ""
         self._rows: dict[bytes, torch.Tensor] = {}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> FeatureCache:
         return self
 
-    def features_of(self, images: torch.Tensor, backbone: Compute) -> torch.Tensor:
+    def features_of(self, images: torch.Tensor, backbone: nn.Module) -> torch.Tensor:
         """As `backbone(images)`."""
         keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.cpu().numpy()]
         if keys and all(key in self._rows for key in keys):
             return torch.stack([self._rows[key] for key in keys]).to(images.device)
 
+        self._digest = self._digest or _digest_of(backbone)
         features = _from_folder(images, backbone, self._digest)
         if len(self._rows) < MOST_REMEMBERED:
             self._rows |= zip(keys, features.cpu().clone(), strict=True)
         return features
 
 
-def _from_folder(images: torch.Tensor, backbone: Compute, digest: str) -> torch.Tensor:
+def _digest_of(backbone: nn.Module) -> str:
+    digest = xxhash.xxh3_128()
+    for parameter in backbone.parameters():
+        digest.update(parameter.detach().cpu().contiguous().numpy().data)
+    return digest.hexdigest()
+
+
+def _from_folder(images: torch.Tensor, backbone: Callable[[torch.Tensor], torch.Tensor], digest: str) -> torch.Tensor:
     key = xxhash.xxh3_128(f"{digest} {images.device.type} {images.dtype} {tuple(images.shape)}".encode())
     key.update(images.cpu().contiguous().numpy().data)
 

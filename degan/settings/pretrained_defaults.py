@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-# The usual rate destroys the pretrained features in a few steps.
+# The backbone has no normalisation layers, and the discriminant's weights are large.
 FINE_TUNING_LR = 1e-5
 # A worker meets the others only when it has its features.
 CONNECT_TIMEOUT_S = 600

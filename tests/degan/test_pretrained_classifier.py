@@ -1,5 +1,7 @@
 """The pretrained classifier in whole runs, against torchvision's ResNet-18 and scikit-learn's discriminant."""
 
+import shutil
+
 import numpy as np
 import pytest
 import torch
@@ -61,6 +63,7 @@ def test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once(images
     pooled = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=0.1).fit(features_of(resnet, samples), train.labels)
     new = (samples + samples.roll(1, 0)) / 2
     expected = torch.from_numpy(pooled.decision_function(features_of(resnet, new))).log_softmax(dim=1)
+    shutil.rmtree(cache / "weights")  # The run folder has all that its model needs.
     for worker in (0, 1):
         found = run.network(worker)(new).detach().double().log_softmax(dim=1)
         torch.testing.assert_close(found[:, :3], expected, rtol=1e-2, atol=1e-2)
@@ -103,14 +106,16 @@ def test_weights_of_another_network_are_refused(cache):
 
 
 def test_the_cache_knows_a_batch_by_its_pixels_and_the_weights_and_survives_damage(cache):
-    calls, images = [], torch.rand(2, 1, 4, 4)
+    calls, images = [], torch.rand(2, 4)
+    first, second = torch.nn.Linear(4, 3).requires_grad_(False), torch.nn.Linear(4, 3).requires_grad_(False)
+    for backbone in (first, second):
+        backbone.register_forward_hook(lambda *words: calls.append(1))
 
-    def features(images, digest="a"):
-        found = FeatureCache(digest).features_of(images, lambda images: calls.append(1) or images.flatten(1))
-        assert torch.equal(found, images.flatten(1))
+    def features(images, backbone=first):
+        assert torch.equal(FeatureCache().features_of(images, backbone), backbone.forward(images))
         return len(calls)
 
-    assert [features(images), features(images), features(images, "b"), features(images + 1)] == [1, 1, 2, 3]
+    assert [features(images), features(images), features(images, second), features(images + 1)] == [1, 1, 2, 3]
     for file in cache.glob("features/*"):
         file.write_bytes(b"damaged")
     assert [features(images), features(images)] == [4, 4]
