@@ -289,7 +289,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             return
 
         mode = self.mode
-        is_plain = type(mode) is Federated and mode.codec == "raw" and mode.leader_trains
+        is_plain = type(mode) is Federated and mode.codec == "raw" and mode.leader_trains and not mode.local_time_s
         has_all = isinstance(mode, Federated) and (mode.cohort or mode.fraction * self.workers) == self.workers
         fixes = {
             "mode: {name: federated, fraction: 1}": not (is_plain and has_all or type(mode) is Local),

@@ -60,7 +60,7 @@ def rebuilt(
         if settings.classifier is None:
             network, _ = models.pair_of(settings, sample_shape, classes)
         else:
-            network = classifiers.build(settings.classifier, sample_shape, classes)
+            network = classifiers.build(settings.classifier, sample_shape, classes, is_empty=True)
     if isinstance(tensors, Checkpoint):
         tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
     if settings.model is None:
