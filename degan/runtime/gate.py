@@ -10,6 +10,8 @@ write has to be added here.
 With `mode.noise` the vectors are clipped and noised before they are encoded
 (`degan.runtime.on_graph.outgoing_pipeline`), because the worker trains on with the noised ones. Of everything else that
 depends on the data the gate lets nothing out, except for the kinds with which the accountant states no epsilon.
+
+With `privacy.secure_sum` the table lists no plain answer, loss or metric, so the gate refuses these.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ HARMLESS = frozenset(
 # The board for a worker that joins has the name of its incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
 # The extras of an answer that are no losses.
-OF_PROTOCOL = ("term", "exponent")
+OF_PROTOCOL = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
 
 Entries = Iterable[tuple[bytes, Buffer]]
 # A message has one kind, and may carry small parts of other kinds, which are recorded as well.
@@ -95,6 +97,7 @@ class Gate:
         self._bus, self._mode = bus, settings.mode
         self._allowed = {name: kind.words(settings) for kind in outgoing.sent_in(settings) for name in kind.names}
         self._agreed_settings = frozenset(between_workers(settings))
+        self._has_secure_sum = settings.privacy.has_secure_sum
         self._hides_host = bool(settings.seats)
         self._record = Record(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._news = b""
@@ -159,8 +162,11 @@ class Gate:
             return "final"
         if board in (provenance.BEST, provenance.VALIDATION, provenance.INITIAL):
             return board
+        if board == "masked_sums":
+            return board
         if board.partition(".")[0] == "sums":
-            return "sums"
+            # The board of a site's own term has its number behind a dot.
+            return "total" if board == "sums" and self._has_secure_sum else "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
         if isinstance(mode, AtTheEnd) and board == "bundle":
@@ -176,8 +182,8 @@ class Gate:
         return name if name in ("goodbye", "offer") else "model"
 
     def _parts_of(self, kind: str, header: Header, payload: Buffer) -> Parts:
-        if kind == "result":
-            return [("losses", {name: value for name, value in header.x.items() if name not in OF_PROTOCOL})]
+        if kind in OF_PROTOCOL:
+            return [("losses", {name: value for name, value in header.x.items() if name not in OF_PROTOCOL[kind]})]
         if kind in ("summary", "bundle") and header.k == FACTS:
             return outgoing_fields.parts_of_bundle(msgpack.unpackb(payload))
         return []
@@ -231,7 +237,8 @@ class Gate:
 
     def leave_report(self, report: bytes, seconds: float) -> None:
         fields = json.loads(report)
-        fields["metrics"] = outgoing_fields.metrics_of(fields.get("metrics", {}), self._allowed)
+        metrics = fields.get("metrics", {}) if "metrics" in self._allowed else {}
+        fields["metrics"] = outgoing_fields.metrics_of(metrics, self._allowed)
         self._pass_parts(outgoing_fields.parts_of_report(fields), EVERYBODY, "report")
         report = msgspec.json.encode(fields)
         self._pass("report", EVERYBODY, report)

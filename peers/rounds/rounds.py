@@ -57,7 +57,7 @@ class Awaited(NamedTuple):
             another since will not answer.
         least, grace_s: so many answers are awaited for so much longer; the wait ends when they cannot come any more.
         tag: extras or fields that an answer must have.
-        refusal: the kind of the message, with the same tag, by which a sender says that it will not answer.
+        refusal: the kind of the message by which a sender says that it will not answer.
     """
 
     kind: str
@@ -214,7 +214,7 @@ class Rounds:
         with self.roster.waiting:
             while True:
                 self.roster.check()
-                is_last = round < announced.round or self._has_gone_on(announced)
+                is_last = round < announced.round or self.has_gone_on(announced)
                 try:
                     # Between two looks a slow transfer gets its line in the log, and may have taken too long.
                     found = self._bus.look({sender: sought}, 0.0 if is_last else LOOK_S, reads_on=is_last)
@@ -232,7 +232,7 @@ class Rounds:
                     raise StalledError(f"worker {sender} has no state of round {round} any more")
                 patience.go_on()
 
-    def _has_gone_on(self, announced: Received) -> bool:
+    def has_gone_on(self, announced: Received) -> bool:
         """Whether the sender of an announcement is gone, or has made another one since."""
         peer = self.roster.peers[announced.sender]
         if not peer.is_here or peer.incarnation != announced.incarnation:
@@ -285,17 +285,18 @@ class Rounds:
         for received in answers:
             self.messages.note_answer(kind, round, received.at_s)
 
-    def _message(self, awaited: Awaited, kind: str, sender: int) -> Received | None:
-        received, term = self.messages.get(kind, sender, awaited.round), self.leadership.term
+    def _message(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> Received | None:
+        received, term = self.messages.get(kind, sender, round), self.leadership.term
         if received is None:
             return None
         said = received.extras | received.fields
         # A leader that was started again finds answers to its former incarnation, perhaps of the same round.
-        is_ours = said.get("term", term) == term and all(said.get(name) == tag for name, tag in awaited.tag.items())
+        is_ours = said.get("term", term) == term and all(said.get(name) == value for name, value in tag.items())
         return received if is_ours else None
 
     def _fresh(self, awaited: Awaited, kept: Collection[int]) -> list[Received]:
-        found = (self._message(awaited, awaited.kind, sender) for sender in awaited.senders if sender not in kept)
+        absent = [sender for sender in awaited.senders if sender not in kept]
+        found = [self._message(awaited.kind, sender, awaited.round, awaited.tag) for sender in absent]
         return [received for received in found if received is not None]
 
     def _missing(self, awaited: Awaited, kept: Collection[int]) -> list[int]:
@@ -308,7 +309,7 @@ class Rounds:
             if sender not in kept
             and sender in live
             and awaited.incarnations.get(sender, now.get(sender)) == now.get(sender)
-            and not (awaited.refusal and self._message(awaited, awaited.refusal, sender))
+            and not (awaited.refusal and self._message(awaited.refusal, sender, awaited.round, {}))
         ]
 
     def _is_over(self, awaited: Awaited, kept: Collection[int]) -> bool:

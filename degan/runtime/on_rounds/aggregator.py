@@ -6,6 +6,7 @@
 | --- | --- |
 | `PlainAggregator` | each answer that has passed the update filter, and their weighted mean |
 | `RobustAggregator` | the same, with the rule of `mode.reduce` in place of the mean |
+| `degan.runtime.secure_sum.aggregator.SecureAggregator` | the weighted mean of masked answers, and nothing else |
 """
 
 from __future__ import annotations

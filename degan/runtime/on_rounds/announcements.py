@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from degan.runtime.on_rounds.leader_state import LeaderState
-from degan.runtime.on_rounds.link import Link
+from degan.runtime.on_rounds.link import DesertedError, Link
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import term_of
@@ -28,9 +28,15 @@ class Announcements:
 
     # --- waiting ------------------------------------------------------------------------------
 
-    def await_start(self, step: int) -> Announced | None:
-        """Wait for an announcement of this round or a later one; None if this worker leads."""
-        found = self._await(lambda newest: _since(step, newest), f"the start of round {step}")
+    def await_start(self, step: int, are_too_few: Callable[[], bool] | None = None) -> Announced | None:
+        """Wait for an announcement of this round or a later one; None if this worker leads.
+
+        Raises:
+            DesertedError: `are_too_few` says that no leader can begin the round.
+        """
+        found = self._await(lambda newest: _since(step, newest), f"the start of round {step}", are_too_few)
+        if found is None and are_too_few is not None and self._rounds.leader() != self._me:
+            raise DesertedError(f"too few sites are here for round {step}")
         if found is not None:
             self.note_leader(*found)
         return found
@@ -58,11 +64,17 @@ class Announcements:
         self._state.follow(sender, received)
         self.note(received)
 
-    def _await(self, wanted: Callable[[Announced | None], Announced | None], what: str) -> Announced | None:
+    def _await(
+        self,
+        wanted: Callable[[Announced | None], Announced | None],
+        what: str,
+        is_off: Callable[[], bool] | None = None,
+    ) -> Announced | None:
         """Wait for an announcement; None if this worker leads. One counts even if its sender has left since.
 
         Args:
             wanted: called with the newest announcement in force; returns the awaited one, if it has come.
+            is_off: ends the wait without an announcement.
         """
         found: list[Announced] = []
 
@@ -72,6 +84,8 @@ class Announcements:
             found[:] = [announced] if announced else []
             if not found:
                 self._check_line(newest)
+            if is_off is not None and is_off():
+                return True
             return bool(found) or self._rounds.leader() == self._me or self._shared.is_wanted()
 
         def describe() -> str:

@@ -18,6 +18,7 @@ from degan.runtime.needs import Needs, leader_outbox_bytes, leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.recovery import GIVEN
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
@@ -29,6 +30,8 @@ from degan.utils.integer_vectors import is_carrier
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 
+# The kinds of an answer: as it is, or in a secure sum.
+RESULT, MASKED = "result", "masked"
 # The vectors of a state: all shared vectors, G's moving average, and for the next leader the moments of an optimiser.
 MODEL, SMOOTH, MOMENTS = "model", "smooth", "moments"
 # The vectors of `ask`, where an algorithm has that method, and then the board that the shared vectors have.
@@ -58,7 +61,10 @@ def _wanted_swap(settings: Experiment) -> str:
 def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     """The vectors on the wire: number of values and codec by kind. Raises UsageError: no network of that name swaps."""
     mode, swapped = in_rounds(settings.mode), swapped_of(settings, learner)
-    kinds = {"result": (sum(found.answer.values()), codec_for(answer_codec(settings), found.answer))}
+    if settings.privacy.has_secure_sum:
+        kinds = {MASKED: (fixed_point_of(settings, learner, found).size, build_codec("raw"))}
+    else:
+        kinds = {RESULT: (sum(found.answer.values()), codec_for(answer_codec(settings), found.answer))}
     if found.asked is None:
         kinds[GIVEN] = sum(found.given.values()), codec_for(mode.codec, found.given)
     if swapped and not names.of_network(learner.sizes, swapped):
@@ -83,6 +89,23 @@ def states_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds
     return states
 
 
+def answer_kind(settings: Experiment) -> str:
+    """The kind of a member's answer. A run has only one of the two."""
+    return MASKED if settings.privacy.has_secure_sum else RESULT
+
+
+def fixed_point_of(settings: Experiment, learner: Learner, found: Rehearsal) -> FixedPoint:
+    """The encoding of the answers in a secure sum."""
+    counters = len(buffer_counters(learner))
+    return FixedPoint(settings.privacy, found.asked or found.given, found.answer, learner.sizes, counters)
+
+
+def buffer_counters(learner: Learner) -> dict[str, int]:
+    """The integer buffers of the trained networks, by name."""
+    buffers = [name for name in names.of_model(learner.sizes) if name.endswith(names.BUFFERS)]
+    return {name: count for name, count in learner.state(buffers)[1].items() if name not in learner.sizes}
+
+
 def answer_codec(settings: Experiment) -> str:
     """The codec of the answers: `feedback_codec` where a mode has that."""
     return optional(settings.mode).feedback_codec or in_rounds(settings.mode).codec
@@ -105,8 +128,8 @@ def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
 def peers_of(settings: Experiment, worker: int) -> tuple[int, ...]:
     """The workers that a worker follows: all others if it may lead or they swap, and else those that may."""
     leaders = leaders_of(settings)
-    # A swap is between any two.
-    follows_all = worker in leaders or bool(_wanted_swap(settings))
+    # A swap is between any two. In a secure sum each worker counts the sites, and pins their identities.
+    follows_all = worker in leaders or bool(_wanted_swap(settings)) or settings.privacy.has_secure_sum
     return tuple(peer for peer in range(settings.workers) if peer != worker and (follows_all or peer in leaders))
 
 
@@ -114,9 +137,9 @@ def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Needs:
     """The needs of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
     layout = RoundLayout(bytes(8), kinds_of(settings, learner, found), states=states_of(settings, learner, found))
     sizes = {name: layout.on_boards.payload_bytes(name) for name in layout.states}
-    streams: list[tuple[str, ...]] = [("result",)] * min(len(leaders_of(settings)), settings.workers - 1)
+    streams: list[tuple[str, ...]] = [(answer_kind(settings),)] * min(len(leaders_of(settings)), settings.workers - 1)
     if swaps.SWAP in layout.kinds:
-        streams = [("result", swaps.SWAP)] * (settings.workers - 1)
+        streams = [(RESULT, swaps.SWAP)] * (settings.workers - 1)
     round_bytes = sizes.pop(ASKED, sizes[MODEL])
     states = KEPT["round_end"] + (KEPT_STATES if found.asked else 0)
     boards_bytes = KEPT["round_start"] * round_bytes + states * sum(sizes.values())

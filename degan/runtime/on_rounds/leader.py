@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
+from degan.algorithms import Vectors
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.runtime.driver import Driver
@@ -22,6 +24,37 @@ from peers.types import Received
 
 # How many times as long as the leader a member may take to evaluate.
 SLOWER = 20
+
+
+class Round(NamedTuple):
+    """A round as its leader has announced it.
+
+    Attributes:
+        began_s: when (monotonic).
+        deadline_s: how long its answers are awaited.
+        is_swap: whether the members then pass a network on.
+    """
+
+    step: int
+    cohort: list[int]
+    began_s: float
+    deadline_s: float
+    is_swap: bool
+
+
+class Gathered(NamedTuple):
+    """The answers of a round.
+
+    Attributes:
+        messages: those of the other workers, by sender.
+        losses: of this worker's own part.
+        is_unheard: whether others were asked, and none has answered.
+    """
+
+    aggregator: Aggregator
+    messages: dict[int, Received]
+    losses: dict[str, float]
+    is_unheard: bool
 
 
 class Leader:
@@ -68,11 +101,11 @@ class Leader:
         self._driver.begin(step, next_batch)
         live = self._await_live()
         # The last peer may have left since the check above.
-        if self._needs_a_peer and set(live) <= {self._me}:
+        if self._are_too_few(live):
             self._withdraw(step)
         cohort = self._choose(live)
         deadline_s, began = self._rounds.deadline.seconds, time.monotonic()
-        self._rounds.messages.open_round("result", step)
+        self._open_round(step)
         fields = common | {
             "cohort": cohort,
             "model": list(self._shared.named),
@@ -87,21 +120,30 @@ class Leader:
         self._rounds.session.publish("round_start", step, fields)
         # The members hear of the round, and wait for its vectors, while this worker still sends them.
         asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()))
-        own, losses = self._member.answer(asked) if self._me in cohort else (None, {})
-        if own is not None and fields.get("is_swap"):
-            self._swaps.begin(step, cohort, deadline_s, self._incarnations)
-
-        aggregator = self._aggregation.begin(self._shared.model, len(cohort))
         self._state.note_asked(cohort)
-        awaited = self._awaited(step, cohort, began, deadline_s)
+        gathered = self._gather(Round(step, cohort, began, deadline_s, bool(fields.get("is_swap"))), asked)
+        answered = gathered.messages if self._conclude(step, gathered) else {}
+        self._swaps.wait(step, lambda sender: sender in answered)
+        return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
+
+    def _are_too_few(self, live: list[int]) -> bool:
+        return self._needs_a_peer and set(live) <= {self._me}
+
+    def _open_round(self, step: int) -> None:
+        self._rounds.messages.open_round("result", step)
+
+    def _gather(self, round: Round, asked: Vectors) -> Gathered:
+        """Take this worker's own part in a round, and wait for the others' answers."""
+        own, losses = self._member.answer(asked) if self._me in round.cohort else (None, {})
+        if own is not None and round.is_swap:
+            self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
+
+        aggregator, awaited = self._aggregation.begin(self._shared.model, len(round.cohort)), self._awaited(round)
         if own is not None:
-            aggregator.add(Received("result", self._me, "", step, values=own))
+            aggregator.add(Received("result", self._me, "", round.step, values=own))
         answered = self._rounds.gather(awaited, aggregator.add)
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
-        if not self._conclude(awaited, aggregator, bool(answered)):
-            answered = {}
-        self._swaps.wait(step, lambda sender: sender in answered)
-        return losses or mean_losses(answered, self._driver.training.learner.losses)
+        return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)
 
     def _choose(self, live: list[int]) -> list[int]:
         """The cohort that the algorithm wants, out of the workers that are here."""
@@ -147,8 +189,9 @@ class Leader:
         self._rounds.roster.until(look, lambda: "workers that take part")
         return live
 
-    def _awaited(self, step: int, cohort: list[int], began_s: float, deadline_s: float) -> Awaited:
-        """After this worker's own part of a round that began at this time (monotonic): the others' answers."""
+    def _awaited(self, round: Round) -> Awaited:
+        """After this worker's own part of a round: the others' answers."""
+        step, cohort, began_s, deadline_s, _ = round
         own_s = time.monotonic() - began_s
         # This worker's own steps may have taken until the deadline; the others still get the shortest wait.
         left_s = max(self._mode.deadline.floor_s, deadline_s + self._allowance_s(step, began_s) - own_s)
@@ -160,20 +203,17 @@ class Leader:
         others = [worker for worker in cohort if worker != self._me]
         return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s)
 
-    def _conclude(self, awaited: Awaited, aggregator: Aggregator, has_heard: bool) -> bool:
-        """Merge the answers of a round, or count it as void; False if another worker leads by now.
-
-        Args:
-            has_heard: whether another worker has answered.
-        """
-        step, has_result = awaited.round, aggregator.close()
+    def _conclude(self, step: int, gathered: Gathered) -> bool:
+        """Merge the answers of a round, or count it as void; False if another worker leads by now."""
+        aggregator = gathered.aggregator
+        has_result = aggregator.close()
         if self._is_deposed():
             self._log(
                 f"round {step}: worker {self._rounds.leader()} has taken over the lead; this worker's round "
                 "is discarded"
             )
             return False
-        if awaited.senders and not has_heard and self._is_deserted():
+        if gathered.is_unheard and self._is_deserted():
             self._withdraw(step)
 
         self._state.note_gathered(len(aggregator.counted), aggregator.left_out, is_void=not has_result)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from degan.algorithms import Vectors
 from degan.data.base import Batch
 from degan.runtime.driver import Driver
 from degan.runtime.on_rounds.layout import has_scale
@@ -60,6 +61,7 @@ class Member:
                 # Without a deadline the leader waits for as long as this incarnation lives.
                 raise LeaseExpiredError(f"round {step}: {error}") from None
             self._log(f"round {step}: {error}; not taking part in it")
+            self._stay_out(sender, received)
         losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
         if self._shared.stands_by(step) and self._shared.is_apart:
             # The round does not wait for vectors that only a worker that may lead reads.
@@ -70,9 +72,10 @@ class Member:
         self._swaps.wait(step)
         return losses
 
-    def _take_part(
-        self, sender: int, received: Received, cohort: list[int], asked: dict[str, np.ndarray]
-    ) -> dict[str, float]:
+    def _stay_out(self, sender: int, received: Received) -> None:
+        """This worker gives no answer to a round, which its leader learns at the deadline."""
+
+    def _take_part(self, sender: int, received: Received, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Answer a leader, and then pass a network on if the leader asks for that; returns the losses."""
         step, incarnations = received.round, self._rounds.roster.incarnations()
         answer, losses = self.answer(asked)
@@ -87,7 +90,7 @@ class Member:
             self._swaps.begin(step, cohort, self._rounds.deadline.seconds, incarnations)
         return losses
 
-    def answer(self, asked: dict[str, np.ndarray]) -> tuple[np.ndarray, dict[str, float]]:
+    def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
         """This worker's answer as one vector, and the mean losses of its local steps."""
         self._shared.release()
         if self._link.mode.optimiser_state == "reset":

@@ -7,6 +7,8 @@
 Here the parts of `degan.runtime.on_rounds` are put together: `leader` and `member` have the two sides of a round,
 `aggregator` has the way from the answers to `merge`, and `leader_state` all that a leader knows and passes on.
 
+With `privacy.secure_sum` both sides are those of `degan.runtime.secure_sum`.
+
 A step is a round. At a sync point (an evaluation, a snapshot, a checkpoint, the end) the leader posts the shared
 vectors (`round_end`). All live workers fetch them, and then hold the same model.
 
@@ -29,6 +31,8 @@ something else than the shared vectors, the rounds since their newest state are 
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -36,6 +40,7 @@ from typing import Any
 import numpy as np
 
 from degan.data.base import Batch
+from degan.errors import UsageError
 from degan.runtime.connect import agreement, fingerprint, limits
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
@@ -44,7 +49,15 @@ from degan.runtime.mode import Arrays, Load
 from degan.runtime.needs import Needs, leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.announcements import Announcements
-from degan.runtime.on_rounds.layout import kinds_of, needs_of, peers_of, states_of, swapped_of
+from degan.runtime.on_rounds.layout import (
+    answer_kind,
+    fixed_point_of,
+    kinds_of,
+    needs_of,
+    peers_of,
+    states_of,
+    swapped_of,
+)
 from degan.runtime.on_rounds.leader import Leader
 from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
@@ -54,6 +67,13 @@ from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, rehearse
+from degan.runtime.secure_sum import sites
+from degan.runtime.secure_sum.aggregator import DECLINE, SEED
+from degan.runtime.secure_sum.before_training import MaskedSumOverSites
+from degan.runtime.secure_sum.counters import CountedVectors
+from degan.runtime.secure_sum.leader import SecureLeader
+from degan.runtime.secure_sum.member import ATTEMPT, SecureMember
+from degan.runtime.sums import SumOverSites
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
@@ -86,10 +106,14 @@ class RoundsRunner(PeerRunner[Rounds]):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode, found = in_rounds(settings.mode), found or rehearse(settings, learner)
-        peer_info = (
-            context.peer_info if outgoing.is_sent(settings, "histogram") else {"samples": context.peer_info["samples"]}
-        )
-        link = self._link = self._new_link(found, peer_info)
+        peer_info = {name: fact for name, fact in context.peer_info.items() if outgoing.is_sent(settings, name)}
+        keyring = None
+        if settings.privacy.has_secure_sum:
+            run = None if context.home is None else context.home.parent
+            keyring = sites.keyring_of(settings, bus.worker, context.peer_info["samples"], run, log)
+        link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
+        # None without a secure sum.
+        self._sites = keyring and sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log)
         self._rounds, self._me = link.rounds, bus.worker
 
         weak = stragglers(settings)
@@ -99,14 +123,11 @@ class RoundsRunner(PeerRunner[Rounds]):
         self.driver = Driver(settings, self._me, self._training)
 
         self._cohort = Cohort(link, peer_info)
-        self._shared = SharedVectors(link, self._training)
+        self._shared = (CountedVectors if keyring else SharedVectors)(link, self._training)
         self._swaps = swaps.Swaps(link, learner, swapped_of(settings, learner))
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
-        self._member = Member(link, state, self.driver, self._shared, self._swaps, self.attack)
-        self._leader = Leader(
-            link, state, self.driver, self._shared, self._swaps, self._announcements, self._cohort, self._member
-        )
+        self._member, self._leader = self._new_sides()
         # Whether this worker needs the vectors of each round, so that it can read some before their announcement.
         self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
         # A round that a new leader repeats at a sync point needs data, too.
@@ -118,9 +139,19 @@ class RoundsRunner(PeerRunner[Rounds]):
         work = f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps"
         log(
             f"per round a worker receives {needed.step_bytes / 1e6:,.3f} MB and sends "
-            f"{link.layout.payload_bytes('result') / 1e6:,.3f} MB; {needed}; this worker {work} per round"
+            f"{link.layout.payload_bytes(answer_kind(settings)) / 1e6:,.3f} MB; {needed}; this worker {work} per round"
             + (" (a weak worker)" if self._me in weak else "")
         )
+
+    def _new_sides(self) -> tuple[Member, Leader]:
+        """This worker as a member and as the leader."""
+        common = self._link, self._state, self.driver, self._shared, self._swaps
+        if self._sites is None:
+            member = Member(*common, self.attack)
+            return member, Leader(*common, self._announcements, self._cohort, member)
+        encoding = fixed_point_of(self._settings, self._learner, self._link.rehearsal)
+        member = SecureMember(self._sites.keyring, encoding, *common, self.attack)
+        return member, SecureLeader(self._sites, encoding, *common, self._announcements, self._cohort, member)
 
     def _new_link(self, found: Rehearsal, peer_info: dict[str, Any]) -> Link:
         """Make the rounds with the peers, and the meeting."""
@@ -133,14 +164,23 @@ class RoundsRunner(PeerRunner[Rounds]):
             Options(**limits(settings)),
         )
         kinds, states = kinds_of(settings, learner, found), states_of(settings, learner, found)
-        layout = RoundLayout(fingerprint(agreed), kinds, frozenset({"stop", WANT, swaps.WANT}), states)
+        is_secure = settings.privacy.has_secure_sum
+        maps = frozenset({"stop", WANT, swaps.WANT, *((ATTEMPT, SEED, DECLINE) if is_secure else ())})
+        layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
         rounds = Rounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
 
         # A worker that may lead follows all others.
         follows_all = len(leaders) == settings.workers
-        self.meeting = Meeting(self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info)
+        sum_of = functools.partial(MaskedSumOverSites, self._secure_sites) if is_secure else SumOverSites
+        self.meeting = Meeting(
+            self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=sum_of
+        )
         self.meeting.pattern = rounds
         return Link(settings, bus.worker, found, layout, rounds, self.meeting.rendezvous, self._log)
+
+    def _secure_sites(self) -> sites.Sites:
+        assert self._sites is not None, "the run has a secure sum"
+        return self._sites
 
     @classmethod
     def open(cls, context: Context) -> RoundsRunner:
@@ -158,6 +198,8 @@ class RoundsRunner(PeerRunner[Rounds]):
         # A checkpoint, or a leader, has newer shared vectors.
         self._shared.start(self.driver)
         self._cohort.note(start)
+        if self._sites is not None:
+            self._sites.cards(start.incarnations)
         self._state.move_to(step_to_load(start, checkpoints))
         if self._state.step:
             arrays, values = load(self._state.step)
@@ -210,7 +252,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         self._next_batch = next_batch
         self.meeting.lease.progress(step)
         self._swaps.give(step)
-        found = self._announcements.await_start(step)
+        found = self._announcements.await_start(step, None if self._sites is None else self._are_too_few)
         self._swaps.take()
         if found is None:
             return self._leader.lead(step, next_batch)
@@ -227,7 +269,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         roster.check()
         self.meeting.lease.progress(step + 1)
         self._swaps.give(step + 1)
-        if roster.members():
+        if self._has_company(step):
             return True
 
         if roster.live() and self._rounds.leader() == self._me and self._served != (step, leadership.term):
@@ -236,6 +278,17 @@ class RoundsRunner(PeerRunner[Rounds]):
             self._announcements.publish_end(step, step + 1)
             self._served = step, leadership.term
         return False
+
+    def _has_company(self, step: int) -> bool:
+        """Whether the round after this one can take place."""
+        if self._sites is None:
+            return bool(self._rounds.roster.members())
+        # The leader may see a site that this worker does not.
+        newest = self._rounds.newest()
+        return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
+
+    def _are_too_few(self) -> bool:
+        return self._secure_sites().are_too_few() and not self.company().has_finished
 
     # --- sync points --------------------------------------------------------------------------
 
@@ -272,7 +325,13 @@ class RoundsRunner(PeerRunner[Rounds]):
 
     # --- the end ------------------------------------------------------------------------------
 
+    def _hide_update(self) -> None:
+        """In a secure sum, before the networks are saved or handed over: nothing in them is of this site alone."""
+        if self._sites is not None and self._shared.model.size:
+            self._shared.hold()
+
     def finish(self) -> None:
+        self._hide_update()
         self.meeting.lease.leaving()
         self._rounds.finish(self._state.step)
 
@@ -285,6 +344,14 @@ class RoundsRunner(PeerRunner[Rounds]):
         else:
             # The leader waits for the answer to a round that a goodbye names.
             self._rounds.session.leave(self._state.step - self._training.is_in_pass)
+
+    def close(self) -> None:
+        try:
+            # A script's next incarnation begins with these networks, and may give them as the initial weights.
+            with contextlib.suppress(UsageError):
+                self._hide_update()
+        finally:
+            super().close()
 
     def hold_last_round(self) -> int:
         self._shared.hold()
@@ -320,6 +387,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         }
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
+        self._hide_update()
         arrays = self._shared.beside_networks() | self._shared.own_networks() | self.driver.state()
         return arrays, self._shared.to_plain() | self._state.to_plain() | self._swaps.to_plain()
 

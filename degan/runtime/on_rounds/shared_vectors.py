@@ -12,6 +12,7 @@ What always holds: a version has one value on all workers, because a vector is r
 from __future__ import annotations
 
 import weakref
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -185,6 +186,8 @@ class SharedVectors(HeldVectors):
         self.steps = 0
         # As the leader: the newest version on the board for those that may lead.
         self._posted: Version = (0, 0)
+        # The newest vectors of `ask` as one, where these are not the shared ones.
+        self._question: np.ndarray | None = None
 
     def adopt(self, model: np.ndarray, version: Version, steps: int) -> None:
         """Take over new shared vectors; a worker that may lead updates G's moving average as well."""
@@ -218,7 +221,7 @@ class SharedVectors(HeldVectors):
         if self._found.asked is None:
             self._post("round_start", step, {MODEL: self.model}, KEPT["round_start"])
             return self.by_name()
-        question = self.joined("ask", asked, self._found.asked)
+        question = self._question = self.joined("ask", asked, self._found.asked)
         self._post("round_start", step, {ASKED: question}, KEPT["round_start"])
         return self.split(question, self._found.asked)
 
@@ -227,9 +230,20 @@ class SharedVectors(HeldVectors):
         if self._found.asked is None:
             self.read(received)
             return self.by_name()
-        vectors, _ = self._rounds.look_up(received, received.kind, received.round, [ASKED])
+        vectors, _ = self._look_up(received, received.kind, received.round, [ASKED])
         self._predicted.add(received_bytes=self._bytes[ASKED])
-        return self.split(vectors[ASKED], self._found.asked)
+        self._question = vectors[ASKED]
+        return self.split(self._question, self._found.asked)
+
+    @property
+    def question(self) -> np.ndarray:
+        """What the newest round has asked, as one vector; the algorithm has not changed it."""
+        return self.model if self._question is None else self._question
+
+    def asked_vectors(self) -> Vectors:
+        """`question` by name; only to be read."""
+        sizes = self._found.asked or self._found.given
+        return names.split(self.question, sizes, sizes)
 
     def stands_by(self, step: int) -> bool:
         """Whether this worker reads the shared vectors of a round only because it may lead."""
@@ -244,7 +258,7 @@ class SharedVectors(HeldVectors):
             return
         if is_start and not self.is_apart:
             steps = whole(received.fields, "steps")
-            vectors, _ = self._rounds.look_up(received, received.kind, received.round, [MODEL])
+            vectors, _ = self._look_up(received, received.kind, received.round, [MODEL])
             self._predicted.add(received_bytes=self._bytes[MODEL])
             self.adopt(vectors[MODEL], version, steps)
         elif is_start:
@@ -256,6 +270,11 @@ class SharedVectors(HeldVectors):
     def _settle(self) -> None:
         """As the leader: tell the algorithm if this worker's own answer is not in the shared vectors."""
         self.receipts.settle(self.receipts.fields())
+
+    def _look_up(
+        self, received: Received, board: str, round: int, wanted: Collection[str]
+    ) -> tuple[Vectors, dict[str, float]]:
+        return self._rounds.look_up(received, board, round, wanted)
 
     def _post(self, board: str, step: int, vectors: Vectors, kept: int, extras: dict[str, float] | None = None) -> None:
         self._rounds.post(board, step, vectors, kept, extras)
@@ -296,10 +315,10 @@ class SharedVectors(HeldVectors):
         """The inverse of `_post_state`. Raises one of `MISSED`."""
         version, steps = version_of(received), whole(received.fields, "steps")
         wanted = [name for name in (MODEL, SMOOTH) if name in self._bytes]
-        vectors, extras = self._rounds.look_up(received, board, round, wanted)
+        vectors, extras = self._look_up(received, board, round, wanted)
         counts = counters(extras, self._learner.state(self._state_names)[1], f"the model of worker {received.sender}")
         if self._moment_names and self._may_lead:
-            vectors |= self._rounds.look_up(received, f"{board}.{MOMENTS}", round, [MOMENTS])[0]
+            vectors |= self._look_up(received, f"{board}.{MOMENTS}", round, [MOMENTS])[0]
         self._predicted.add(received_bytes=sum(self._bytes[name] for name in vectors))
         self._rounds.reuse([self.model])
         self.model, self.version, self.steps = vectors[MODEL], version, steps

@@ -133,7 +133,7 @@ def test_an_answer_with_another_tag_is_none_and_a_sender_that_refuses_is_not_awa
     answer(others[0], first, 1, attempt=7.0)
     answer(others[1], first, 1, attempt=6.0)
     for sender in (2, 3):
-        tell(first, sender, "round_end", 1, attempt=7.0)
+        tell(first, sender, "round_end", 1)
     assert list(gather(first, 1, [1, 2, 3], LONG_S, tag={"attempt": 7.0}, refusal="round_end")) == [1]
     assert first.roster.wait_s < LONG_S / 2
 

@@ -12,13 +12,23 @@ from collections import Counter
 import numpy as np
 
 from degan.errors import UsageError
+from degan.research.arena.world.secure_sums import SecureSums
 from degan.research.arena.world.workers import Worker, World
 from degan.runtime.connect import begin_with, norm_gate
 from degan.runtime.driver import Driver
 from degan.runtime.needs import leaders_of
 from degan.runtime.on_rounds import swaps
-from degan.runtime.on_rounds.aggregator import Aggregation
-from degan.runtime.on_rounds.layout import ASKED, MODEL, has_scale, kinds_of, moments_of, states_of, swapped_of
+from degan.runtime.on_rounds.aggregator import Aggregation, Aggregator
+from degan.runtime.on_rounds.layout import (
+    ASKED,
+    MODEL,
+    answer_kind,
+    has_scale,
+    kinds_of,
+    moments_of,
+    states_of,
+    swapped_of,
+)
 from degan.runtime.on_rounds.runner import deadline_of, stragglers
 from degan.runtime.on_rounds.selection import Choices
 from degan.runtime.on_rounds.shared_vectors import HeldVectors
@@ -113,7 +123,9 @@ class Rounds:
         world.left_out += [screen.counts, self._unmerged]
         states = states_of(settings, learner, world.rehearsed)
         self._question_codec = states.get(ASKED, states[MODEL])[1]
-        self._answer_codec = kinds_of(settings, learner, world.rehearsed)["result"][1]
+        size, self._answer_codec = kinds_of(settings, learner, world.rehearsed)[answer_kind(settings)]
+        self._answer_bytes = sum(payloads_of(size, self._answer_codec))
+        self._secure = SecureSums(world, self._aggregation) if settings.privacy.has_secure_sum else None
         swapped = swapped_of(settings, learner)
         self._swapped = swaps.names_of(learner, settings, swapped) if swapped else []
 
@@ -176,9 +188,13 @@ class Rounds:
         sizes = world.rehearsed.asked
         question = shared.model if sizes is None else shared.joined("ask", asked, sizes)
 
-        aggregator = self._aggregation.begin(shared.model, len(cohort))
-        for worker, answer in self._gather(step, cohort, question).items():
-            aggregator.add(Received("result", worker, "", step, values=answer))
+        answers = self._gather(step, cohort, question)
+        if self._secure is not None:
+            aggregator: Aggregator = self._secure.take(step, leader.worker, cohort, question, answers)
+        else:
+            aggregator = self._aggregation.begin(shared.model, len(cohort))
+            for worker, answer in answers.items():
+                aggregator.add(Received("result", worker, "", step, values=answer))
         world.enter(leader.worker)
         if aggregator.close():
             shared.model = shared.merge(leader.driver, aggregator)
@@ -227,8 +243,8 @@ class Rounds:
             answers[worker.number] = self._answer(member, step, cohort, read)
 
         for number in sorted(answers, key=lambda number: world.workers[number].time_s):
-            worker, size_bytes = world.workers[number], sum(payloads_of(answers[number].size, self._answer_codec))
-            ends_s.append(world.send(worker, leader, size_bytes, worker.time_s))
+            worker = world.workers[number]
+            ends_s.append(world.send(worker, leader, self._answer_bytes, worker.time_s))
             self._deadline.note(ends_s[-1] - began_s)
             if ends_s[-1] > until_s:
                 del answers[number]

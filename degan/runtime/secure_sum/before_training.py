@@ -1,0 +1,132 @@
+"""The sum over all sites of `degan.runtime.sums`, with masked terms.
+
+That sum has a term of every seat, so nobody can drop out, and pair masks are enough. They depend on the cards of all
+seats: when a site restarts, each other site posts its term again under new masks.
+
+The terms are float64 of any size, such as the squares of a table's columns. They are summed in a ring of 192 bits, with
+a step of 2^-96, and travel as limbs of 32 bits, the lowest first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from degan.errors import UsageError
+from degan.runtime.context import Context
+from degan.runtime.secure_sum import masks
+from degan.runtime.secure_sum.masks import Card, Mask, sha256
+from degan.runtime.secure_sum.sites import Sites
+from degan.runtime.sums import VECTOR, SumOverSites
+from degan.training.summed import Summed, Total, digest_of
+from peers.bus.door import Bus
+from peers.errors import BusError, MessageError
+from peers.session.states import fetch_state, layout_of, post_state
+from peers.types import Sought
+
+BOARD = "masked_sums"
+LIMBS, FRACTION_BITS = 6, 96
+# Of a term; the ring has room for the sum of 2^15 such terms.
+LARGEST = 2.0**80
+
+
+def _carried(limbs: np.ndarray) -> np.ndarray:
+    """int64 (LIMBS, values) with each limb in [0, 2^32), in place: the same numbers modulo the ring."""
+    for place in range(LIMBS - 1):
+        limbs[place + 1] += limbs[place] >> 32
+    limbs &= 0xFFFFFFFF
+    return limbs
+
+
+def masked(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
+    """A term with a check word after it, and masked: uint32 (LIMBS, values + 1)."""
+    values = np.append(term, 1.0)
+    scaled = np.rint(np.ldexp(np.abs(values), FRACTION_BITS))
+    limbs = np.stack([np.floor(np.ldexp(scaled, -32 * place)) % 2.0**32 for place in range(LIMBS)]).astype(np.int64)
+    limbs[:, values < 0] *= -1
+    for mask in pair_masks:
+        stream = np.zeros(limbs.size, "<u4")
+        masks.apply([Mask(mask.seed, np.add)], [stream])
+        mask.operation(limbs, stream.reshape(limbs.shape), out=limbs)
+    return _carried(limbs).astype("<u4")
+
+
+def total_of(terms: list[np.ndarray]) -> np.ndarray | None:
+    """The sum of all results of `masked`, float64 (values,); None where their masks do not cancel."""
+    limbs = np.zeros(terms[0].shape, np.int64)
+    for term in terms:
+        limbs += term
+    signs = np.where(_carried(limbs)[-1] >> 31, -1, 1)
+    sizes = [np.ldexp(limb, 32 * place - FRACTION_BITS) for place, limb in enumerate(_carried(limbs * signs))]
+    values: np.ndarray = signs * sum(sizes)
+    return values[:-1] if values[-1] == len(terms) else None
+
+
+class MaskedSumOverSites(SumOverSites):
+    """One worker's part. In a total that leaves, the digest of the cards stands for that of each term.
+
+    Args:
+        sites: returns the cards of the peers, once there is a rendezvous.
+        others: as of `SumOverSites`.
+    """
+
+    def __init__(self, sites: Callable[[], Sites], context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
+        super().__init__(context, bus, agreed, summed)
+        if not np.abs(self._own).max() <= LARGEST:
+            raise UsageError(f"{summed.what} are not finite, or too large for the secure sum; check or scale the data")
+        self._sites, self._seat = sites, self._seats[bus.worker]
+        self._masked_layout = layout_of(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
+        # The digests of the cards with which this process has posted its term, oldest first.
+        self._posted: list[str] = []
+
+    def _offer_term(self) -> None:
+        """Nothing can be masked before the cards of all seats are known."""
+
+    def _added(self) -> Total | None:
+        sites, me = self._sites(), self._bus.worker
+        cards = dict(sorted((sites.cards(self._incarnations) | {me: sites.keyring.card}).items()))
+        if len(cards) < len(self._seats):
+            self._terms = dict.fromkeys(cards, self._own)
+            return None
+
+        digest = sha256(*(card.key for card in cards.values())).hex()[:32]
+        if self._posted[-1:] != [digest]:
+            self._post_term(list(cards.values()), digest)
+        for worker in cards.keys() - self._terms.keys():
+            if (term := self._read_term(worker, digest)) is not None:
+                self._terms[worker] = term
+        if len(self._terms) < len(cards):
+            return None
+
+        if (values := total_of(list(self._terms.values()))) is None:
+            raise UsageError(f"the masks of {self._summed.what} do not cancel; a site has not followed the protocol")
+        return Total(values, dict.fromkeys(self._seats, digest) | {self._seat: digest_of(self._own)})
+
+    def _post_term(self, cards: list[Card], digest: str) -> None:
+        facts = [BOARD, self._layout.fingerprint.hex(), self._own.size]
+        words = masked(self._own, self._sites().keyring.pair_masks(cards, facts))
+        vectors = {VECTOR: words.reshape(-1).view("<f4")}
+        post_state(self._bus, self._masked_layout, BOARD, len(self._posted), vectors, {"cards": digest})
+        self._posted.append(digest)
+        self._terms = {self._bus.worker: words}
+
+    def _read_term(self, peer: int, digest: str) -> np.ndarray | None:
+        try:
+            found = fetch_state(self._bus, self._masked_layout, peer, Sought(self._incarnations[peer], 0, None, BOARD))
+        except (BusError, MessageError):
+            return None
+        if found is None or found[1].get("cards") != digest:
+            return None
+        return found[0][VECTOR].view("<u4").reshape(LIMBS, -1)
+
+    def _of_a_peer(self) -> Total | None:
+        total = super()._of_a_peer()
+        if total is not None and total.terms.get(self._seat) in self._posted:
+            return Total(total.values, total.terms | {self._seat: digest_of(self._own)})
+        return total
+
+    def _post_total(self, total: Total) -> None:
+        of_cards = next(digest for seat, digest in total.terms.items() if seat != self._seat)
+        super()._post_total(Total(total.values, total.terms | {self._seat: of_cards}))

@@ -1,0 +1,68 @@
+"""The networks' integer buffers, such as BatchNorm's count of batches, under a secure sum.
+
+In plain rounds all workers take the leader's, which are of its own training. Here they belong to the shared vectors:
+their changes enter the sum, and the rounded mean counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import numpy as np
+
+from degan.runtime.driver import Driver
+from degan.runtime.on_rounds.aggregator import Aggregator
+from degan.runtime.on_rounds.layout import buffer_counters
+from degan.runtime.on_rounds.link import Link
+from degan.runtime.on_rounds.peer_fields import counters
+from degan.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.runtime.secure_sum.aggregator import SecureAggregator
+from degan.runtime.training import Training
+from peers.session.states import Vectors
+from peers.types import Received
+
+
+class CountedVectors(SharedVectors):
+    """The shared vectors with the shared counters."""
+
+    def __init__(self, link: Link, training: Training):
+        super().__init__(link, training)
+        self._counts = buffer_counters(self._learner)
+
+    def start(self, driver: Driver) -> None:
+        super().start(driver)
+        self._counts = buffer_counters(self._learner)
+
+    def resume(self, driver: Driver, arrays: Vectors) -> None:
+        super().resume(driver, arrays)
+        self._counts = buffer_counters(self._learner)
+
+    def hold(self) -> None:
+        self._learner.load({}, self._counts)
+        super().hold()
+
+    def release(self) -> None:
+        super().release()
+        self._learner.load({}, self._counts)
+
+    def counted(self) -> np.ndarray:
+        """After an answer: how much each counter has changed, float64."""
+        return np.array([count - self._counts[name] for name, count in buffer_counters(self._learner).items()], float)
+
+    def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
+        assert isinstance(aggregator, SecureAggregator), "the run has a secure sum"
+        changes = zip(self._counts.items(), aggregator.counted_mean().tolist(), strict=True)
+        self._counts = {name: count + round(change) for (name, count), change in changes}
+        return super().merge(driver, aggregator)
+
+    def _post(self, board: str, step: int, vectors: Vectors, kept: int, extras: dict[str, float] | None = None) -> None:
+        # An optimiser's counter has its network's name, and tells how many of this site's gradients were finite.
+        public = {name: 0.0 if name in self._learner.sizes else count for name, count in (extras or {}).items()}
+        super()._post(board, step, vectors, kept, public | {name: float(one) for name, one in self._counts.items()})
+
+    def _look_up(
+        self, received: Received, board: str, round: int, wanted: Collection[str]
+    ) -> tuple[Vectors, dict[str, float]]:
+        vectors, extras = super()._look_up(received, board, round, wanted)
+        self._counts = counters(extras, self._counts, f"the model of worker {received.sender}")
+        return vectors, extras

@@ -1,0 +1,129 @@
+"""A leader's side of a secure round: attempts until one is complete, and then its seeds.
+
+| event | result |
+| --- | --- |
+| a vector is missing at the deadline | a new attempt among those that have answered |
+| the others would be too few | the missing ones get `deadline.ceiling_s` more; then the round is void |
+| a seed is missing | void, once that site's lease has expired, after which it sends none |
+| the check word is wrong | void |
+| too few sites are here | no round begins; the workers save and wait |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from degan.algorithms import Vectors
+from degan.data.base import Batch
+from degan.runtime.on_rounds.layout import MASKED
+from degan.runtime.on_rounds.leader import Gathered, Leader, Round
+from degan.runtime.on_rounds.link import DesertedError
+from degan.runtime.secure_sum.aggregator import DECLINE, SEED, SecureAggregator
+from degan.runtime.secure_sum.fixed_point import FixedPoint
+from degan.runtime.secure_sum.masks import Attempt, Card
+from degan.runtime.secure_sum.member import ATTEMPT, SecureMember
+from degan.runtime.secure_sum.sites import Sites
+from peers.rounds.rounds import Awaited
+from peers.types import Received
+
+
+class SecureLeader(Leader):
+    """One worker as the leader, from the main thread.
+
+    Args:
+        parts: as of `Leader`, with a `SecureMember`.
+    """
+
+    _member: SecureMember
+
+    def __init__(self, sites: Sites, encoding: FixedPoint, *parts: Any):
+        super().__init__(*parts)
+        self._sites, self._encoding, self._least = sites, encoding, sites.keyring.least
+        self._cards: dict[int, Card] = {}
+        # How long a site that is alive is awaited where the round cannot do without it.
+        self._patience_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
+
+    def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
+        if not self._sites.are_enough():
+            self._link.check_unfinished()
+            raise DesertedError(f"too few sites are here for the secure sum of round {step}")
+        return super().lead(step, next_batch)
+
+    def _await_live(self) -> list[int]:
+        live = super()._await_live()
+        self._cards = self._sites.cards({worker: self._incarnations[worker] for worker in live if worker != self._me})
+        self._cards[self._me] = self._sites.keyring.card
+        return [worker for worker in live if worker in self._cards]
+
+    def _are_too_few(self, live: list[int]) -> bool:
+        return len(live) < self._least
+
+    def _open_round(self, step: int) -> None:
+        # A late site declines, from which the deadline learns how long it has taken.
+        for kind in (MASKED, DECLINE):
+            self._rounds.messages.open_round(kind, step)
+
+    def _gather(self, round: Round, asked: Vectors) -> Gathered:
+        step, cohort = round.step, round.cohort
+        attempt = self._call(step, cohort)
+        losses = self._member.train(asked) if self._me in cohort else {}
+        awaited = self._awaited(round)
+        aggregator, first = self._collect(round, attempt, cohort, awaited)
+
+        while self._least <= len(aggregator.summed) < len(cohort) and not self._is_deposed():
+            missing = ", ".join(str(worker) for worker in cohort if worker not in aggregator.summed)
+            self._log(f"round {step}: a new attempt without worker {missing}")
+            self._rounds.reuse(aggregator.release())
+            cohort = sorted(aggregator.summed)
+            attempt = self._call(step, cohort)
+            aggregator, _ = self._collect(round, attempt, cohort, awaited._replace(timeout_s=round.deadline_s))
+
+        if len(aggregator.summed) == len(cohort) and not self._is_deposed():
+            self._open(step, attempt, cohort, aggregator)
+        self._rounds.close_round(MASKED, step, first.values())
+        self._rounds.close_round(DECLINE, step, ())
+        return Gathered(aggregator, {}, losses, is_unheard=False)
+
+    def _call(self, step: int, cohort: list[int]) -> Attempt:
+        """Announce a new attempt."""
+        attempt = Attempt.among(self._cards[worker] for worker in cohort)
+        self._publish(step, attempt, is_open=False)
+        return attempt
+
+    def _publish(self, step: int, attempt: Attempt, is_open: bool) -> None:
+        plain = msgspec.to_builtins(attempt, builtin_types=(bytes,))
+        self._rounds.session.publish(ATTEMPT, step, {"term": self._state.own_term, ATTEMPT: plain, "is_open": is_open})
+
+    def _collect(
+        self, round: Round, attempt: Attempt, cohort: list[int], awaited: Awaited
+    ) -> tuple[SecureAggregator, dict[int, Received]]:
+        """The sum of the vectors that have come for an attempt, and the messages of the others."""
+        cards = {worker: self._cards[worker] for worker in cohort}
+        aggregator = SecureAggregator(self._aggregation, self._encoding, cards, self._shared.asked_vectors())
+        if self._me in cohort and self._member.masker.asked is not None:
+            words = self._member.masked(attempt, round.step, round.cohort)
+            aggregator.add(Received(MASKED, self._me, "", round.step, values=words))
+
+        awaited = self._of(attempt, MASKED, round.step, cohort, awaited.timeout_s)
+        awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._patience_s)
+        answered = self._rounds.collect(awaited, aggregator.add)
+        self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes(MASKED))
+        return aggregator, answered
+
+    def _open(self, step: int, attempt: Attempt, cohort: list[int], aggregator: SecureAggregator) -> None:
+        """Give the aggregator the seeds of a complete attempt."""
+        self._publish(step, attempt, is_open=True)
+        if self._me in cohort:
+            aggregator.add(Received(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
+        awaited = self._of(attempt, SEED, step, cohort, self._patience_s)
+        seeds = self._rounds.collect(awaited, aggregator.add)
+        self._rounds.messages.take(SEED, step)
+        if missing := [str(worker) for worker in awaited.senders if worker not in seeds]:
+            self._log(f"round {step}: the seed of worker {', '.join(missing)} is missing, so the sum stays closed")
+
+    def _of(self, attempt: Attempt, kind: str, step: int, cohort: list[int], timeout_s: float) -> Awaited:
+        others = [worker for worker in cohort if worker != self._me]
+        return Awaited(kind, step, others, timeout_s, self._incarnations, tag={ATTEMPT: attempt.tag}, refusal=DECLINE)

@@ -1,0 +1,144 @@
+"""A member's side of a secure round: train, answer each attempt, and open the last one."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from degan.algorithms import Vectors
+from degan.errors import UsageError
+from degan.runtime.on_rounds.layout import MASKED
+from degan.runtime.on_rounds.member import Member
+from degan.runtime.secure_sum.aggregator import DECLINE, SEED
+from degan.runtime.secure_sum.counters import CountedVectors
+from degan.runtime.secure_sum.fixed_point import FixedPoint, RangeError, Update
+from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedError, sha256
+from degan.training import names
+from peers.codecs.base import as_bytes
+from peers.rounds.rounds import term_of
+from peers.types import Received
+
+# The kind of a leader's call, for masked vectors or, with `is_open`, for seeds.
+ATTEMPT = "attempt"
+# A site that has no usable update in so many rounds in a row ends, so that it does not use up the run's rounds.
+MOST_DECLINED = 3
+
+
+class SecureMember(Member):
+    """One worker as a member, from the main thread.
+
+    Args:
+        parts: as of `Member`, with `CountedVectors`.
+
+    Attributes:
+        masker: has this worker's update.
+    """
+
+    _shared: CountedVectors
+
+    def __init__(self, keyring: Keyring, encoding: FixedPoint, *parts: Any):
+        super().__init__(*parts)
+        self._keyring, self._encoding, self.masker = keyring, encoding, Masker(keyring, encoding)
+        self._update: Update | None = None
+        self._losses: dict[str, float] = {}
+        self._declined = 0
+
+    def train(self, asked: Vectors) -> dict[str, float]:
+        """Give `masker` an update for the vectors of this round, unless that is out of range; returns the losses.
+
+        Raises:
+            UsageError: the updates of several rounds were out of range.
+        """
+        step, found = self._driver.algorithm.t, self._link.rehearsal
+        # A leader that names different rounds must not get updates with different learning rates into one sum.
+        digest = sha256(struct.pack("<d", self._driver.algorithm.lr_share), as_bytes(self._shared.question))
+        # The answer of a custom algorithm may depend on more than that.
+        if digest == self.masker.asked and not self._link.mode.is_own:
+            self._log(f"round {step}: the model is that of the round before, whose update has entered no sum yet")
+            return self._losses
+
+        self.masker.forget()
+        answer, self._losses = self.answer(asked)
+        try:
+            vectors = names.split(answer, found.answer, found.answer)
+            self._update = self._encoding.update(
+                vectors, self._shared.asked_vectors(), self._shared.counted(), self._update
+            )
+            self.masker.hold(digest, self._update)
+            self._declined = 0
+        except RangeError as error:
+            self._declined += 1
+            if self._declined >= min(MOST_DECLINED, self._link.settings.run.steps):
+                raise UsageError(f"this site's update cannot enter the secure sum: {error}") from None
+            self._log(f"warning: this site declines round {step}: {error}")
+        self._rounds.reuse([answer])
+        return self._losses
+
+    def masked(self, attempt: Attempt, step: int, cohort: list[int]) -> np.ndarray:
+        """This worker's answer to an attempt of a round that has begun with this cohort. Raises as `Masker.mask`."""
+        told = [step, cohort, self._link.layout.fingerprint.hex()]
+        return self.masker.mask(attempt, told, self._rounds.buffers.take(self._encoding.size))
+
+    def _take_part(self, sender: int, received: Received, cohort: list[int], asked: Vectors) -> dict[str, float]:
+        """Raises UntrustedError: the cohort has an identity that the operator has not accepted."""
+        try:
+            losses = self.train(asked)
+            has_opened = self.masker.asked is not None and self._answer_attempts(received, cohort)
+        except (RefusedError, msgspec.ValidationError) as error:
+            self._log(f"warning: this site refuses round {received.round} of worker {sender}: {error}")
+            losses, has_opened = self._losses, False
+        except UsageError:
+            self._stay_out(sender, received)
+            raise
+        if not has_opened:
+            self._stay_out(sender, received)
+        return losses
+
+    def _stay_out(self, sender: int, received: Received) -> None:
+        self._rounds.session.send(sender, DECLINE, received.round, {"term": term_of(received)})
+
+    def _answer_attempts(self, start: Received, cohort: list[int]) -> bool:
+        """Until the round is over for this worker; returns whether it has opened."""
+        step, session, call = start.round, self._rounds.session, None
+        while (call := self._next_call(start, call)) is not None:
+            attempt = msgspec.convert(call.fields.get(ATTEMPT), Attempt)
+            if self._keyring.card not in attempt.cards:
+                self._log(f"round {step}: this worker's update is late, and enters no sum")
+                return False
+
+            said = {"term": float(term_of(start)), ATTEMPT: attempt.tag}
+            if call.fields.get("is_open") is True:
+                session.drain()
+                # Without this site's lease the leader has given the round up; a seed would complete a second sum.
+                if not self._link.rendezvous.lease.is_held:
+                    self.masker.forget()
+                    raise RefusedError("this site's lease has lapsed, so it sends no seed")
+                session.send(start.sender, SEED, step, said | {"seed": self.masker.open(attempt)})
+                return True
+
+            words = self.masked(attempt, step, cohort)
+            self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes(MASKED))
+            session.send(start.sender, MASKED, step, words, said)
+            self._rounds.reuse([words])
+        return False
+
+    def _next_call(self, start: Received, handled: Received | None) -> Received | None:
+        """Wait for the leader's next call in a round; None once it has gone on, is gone, or is deposed."""
+
+        def newest() -> Received | None:
+            call = self._rounds.messages.get(ATTEMPT, start.sender, start.round)
+            is_new = call is not None and call is not handled and term_of(call) == term_of(start)
+            return call if is_new else None
+
+        def is_over() -> bool:
+            announced = self._rounds.newest()
+            return announced is None or announced[0] != start.sender or self._rounds.has_gone_on(start)
+
+        self._rounds.roster.until(
+            lambda: is_over() or newest(), lambda: f"worker {start.sender} to complete the sum of round {start.round}"
+        )
+        with self._rounds.roster.lock:
+            return None if is_over() else newest()

@@ -1,0 +1,93 @@
+"""The other settings of a run with `privacy.secure_sum`: their defaults there, and those that it refuses.
+
+What only a rehearsal of the algorithm shows is refused by `degan.runtime.secure_sum.contract`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from degan.errors import SettingsError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.privacy import MOST_SITES, Privacy
+
+
+def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
+    """With all workers in each round, and a wait where they are too few, unless the file's blocks say otherwise.
+
+    `bus.begin_with` is at least the least number of sites, with fewer of which no round could begin.
+    """
+    mode, bus = experiment.mode, experiment.bus
+    if not experiment.privacy.has_secure_sum or not isinstance(mode, Federated):
+        return experiment
+    if "fraction" not in given.get("mode", {}) and mode.fraction == Federated().fraction:
+        mode = replace(mode, fraction=1.0)
+    if "on_isolation" not in given.get("bus", {}):
+        bus = replace(bus, on_isolation="wait")
+    if bus.begin_with is not None:
+        least = min(experiment.workers, experiment.privacy.least_sites(experiment.workers))
+        bus = replace(bus, begin_with=max(bus.begin_with, least))
+    return replace(experiment, mode=mode, bus=bus)
+
+
+def check(experiment: Experiment) -> None:
+    """Refuse what cannot coexist with a secure sum, and its settings without one. Raises SettingsError."""
+    privacy, mode = experiment.privacy, experiment.mode
+    if not privacy.has_secure_sum:
+        for name in ("change_range", "value_range", "identities"):
+            if getattr(privacy, name) != getattr(Privacy(), name):
+                raise SettingsError(
+                    f"privacy.{name}: belongs to the secure sum; set privacy.secure_sum, or leave it out"
+                )
+        return
+
+    if not isinstance(mode, Federated):
+        raise SettingsError(
+            f"mode.name: {mode.__struct_config__.tag} cannot have privacy.secure_sum, which hides the answers of "
+            "federated rounds in their mean; choose federated, or an algorithm that derives from OnRounds"
+        )
+    _check_sites(privacy, mode, experiment.workers)
+    for key, value, why, fix in _conflicts(experiment, mode):
+        raise SettingsError(f"{key}: {value} cannot coexist with privacy.secure_sum, because {why}; {fix}")
+
+
+def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
+    least, training = privacy.least_sites(workers), workers - (not mode.leader_trains)
+    if least > training:
+        those = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
+        raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {those}; add sites")
+    if workers > MOST_SITES:
+        raise SettingsError(f"privacy.secure_sum: is for at most {MOST_SITES} sites, but there are {workers}")
+
+
+def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, object, str, str]]:
+    """The key, its value, the cause and the fix."""
+    run, without = experiment.run, "leave it out"
+    if mode.algorithm == "SCAFFOLD" and not mode.is_own:
+        yield "mode.name", "scaffold", "its leader keeps each site's control", "choose fedprox or fedavg"
+    if mode.reduce != "mean":
+        yield "mode.reduce", mode.reduce, "robust aggregation reads single answers", "set it to mean"
+    if mode.codec != "raw":
+        yield "mode.codec", mode.codec, "masked values cannot be compressed", "set it to raw"
+    if mode.sampling != "uniform":
+        yield "mode.sampling", mode.sampling, "it needs each site's class counts", "set it to uniform"
+    if mode.weighting == "kl":
+        yield "mode.weighting", "kl", "it needs each site's class counts", "set it to size or uniform"
+
+    changing = "the difference between the sums of two cohorts shows single sites"
+    if mode.cohort is not None:
+        yield "mode.cohort", mode.cohort, changing, without
+    if mode.fraction != 1:
+        yield "mode.fraction", mode.fraction, changing, "set it to 1"
+    if mode.optimiser_state == "average":
+        yield "mode.optimiser_state", "average", "Adam's moments vanish in fixed point", "set it to keep or reset"
+    if experiment.bus.on_isolation != "wait":
+        yield "bus.on_isolation", experiment.bus.on_isolation, "too few sites must save and wait", "set it to wait"
+    if run.patience:
+        yield "run.patience", run.patience, "no validation figure leaves a site", without
+    if run.share_verdict:
+        yield "run.share_verdict", "true", "no metric leaves a site", without

@@ -1,0 +1,140 @@
+"""A site's identity for the secure sum, and the identities of the other sites that it has pinned.
+
+| in `RUN/keys/SEAT` | has |
+| --- | --- |
+| `identity.key` | the site's Ed25519 key, made here at its first start; it never leaves |
+| `pinned.json` | the public identity of each seat, as this site first saw it, or as its operator has accepted it |
+
+A pinned identity changes only to one that `privacy.identities` lists. Where that lists any, no other one is pinned.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256, Hash
+
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.provenance import seats_of
+from degan.utils.atomic import PRIVATE, write_whole
+
+FOLDER, KEY, PINNED = "keys", "identity.key", "pinned.json"
+
+
+class UntrustedError(UsageError):
+    """A seat has an identity that this site's operator has not accepted."""
+
+
+def fingerprint(content: bytes) -> str:
+    """128 bits of a SHA-256, in groups that one can read aloud."""
+    digest = Hash(SHA256())
+    digest.update(content)
+    return digest.finalize()[:16].hex("-", 2)
+
+
+def summary(settings: Experiment, pinned: Mapping[str, bytes]) -> str:
+    """A sentence with one fingerprint of the identities of the seats; it is the same at all sites that have all."""
+    known = {seat: pinned[seat].hex() for seat in seats_of(settings) if seat in pinned}
+    which = f"all {len(known)}" if len(known) == settings.workers else f"{len(known)} of {settings.workers}"
+    together = fingerprint(json.dumps(known, sort_keys=True).encode())
+    return f"the identities of {which} sites have the fingerprint {together}"
+
+
+def read_pinned(folder: Path) -> dict[str, bytes]:
+    """The identities by seat in the folder of a seat; empty before the first. Raises UsageError."""
+    path = folder / PINNED
+    try:
+        return {seat: bytes.fromhex(key) for seat, key in json.loads(path.read_bytes()).items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError, AttributeError) as error:
+        raise UsageError(
+            f"cannot read the pinned identities in {path}: {error}; restore the file, or delete it and compare the "
+            "fingerprint with the other sites again"
+        ) from None
+
+
+def summaries(run: Path, settings: Experiment) -> list[str]:
+    """The `summary` of the sites of a run folder: one line where they agree, else one for each."""
+    found = {}
+    for seat in seats_of(settings):
+        with contextlib.suppress(UsageError):
+            if pinned := read_pinned(run / FOLDER / seat):
+                found[seat] = summary(settings, pinned)
+    if len(set(found.values())) == 1:
+        return [f"Here {next(iter(found.values()))}."]
+    return [f"At seat {seat} {line}." for seat, line in found.items()]
+
+
+class Identities:
+    """The identities that one site knows.
+
+    Args:
+        run: the run folder; None to keep nothing.
+
+    Attributes:
+        key: this site's own.
+        pinned: the public identities by seat, this site's among them.
+
+    Raises:
+        UsageError: the files cannot be read or written.
+    """
+
+    def __init__(self, settings: Experiment, worker: int, run: Path | None):
+        self._seat, self._listed = seats_of(settings)[worker], settings.privacy.identities
+        self._folder = None if run is None else run / FOLDER / self._seat
+        self.key = Ed25519PrivateKey.generate() if self._folder is None else _own_key(self._folder)
+        self.pinned = {} if self._folder is None else read_pinned(self._folder)
+        self._pin(self._seat, self.key.public_key().public_bytes_raw())
+
+    @property
+    def own_fingerprint(self) -> str:
+        return fingerprint(self.pinned[self._seat])
+
+    def trust(self, seat: str, identity: bytes) -> bool:
+        """Pin the identity that a seat shows; returns whether it is new. Raises UntrustedError, UsageError."""
+        before, found = self.pinned.get(seat), fingerprint(identity)
+        if before == identity:
+            return False
+        if seat == self._seat or found not in self._listed and (before is not None or self._listed):
+            which = "privacy.identities does not list it" if before is None else f"it was {fingerprint(before)}"
+            raise UntrustedError(
+                f"the identity of seat {seat} is {found}, and {which}; ask that site outside of degan, and only if it "
+                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._listed, found])}]'"
+            )
+        self._pin(seat, identity)
+        return True
+
+    def _pin(self, seat: str, identity: bytes) -> None:
+        if self.pinned.get(seat) == identity:
+            return
+        pinned = self.pinned | {seat: identity}
+        if self._folder is not None:
+            try:
+                write_whole(self._folder / PINNED, json.dumps({name: key.hex() for name, key in pinned.items()}))
+            except OSError as error:
+                raise UsageError(f"cannot write {self._folder / PINNED}: {error.strerror or error}") from None
+        self.pinned = pinned
+
+
+def _own_key(folder: Path) -> Ed25519PrivateKey:
+    """The key in a seat's folder, which is made if there is none. Raises UsageError."""
+    path = folder / KEY
+    try:
+        if not os.path.lexists(path):
+            folder.mkdir(parents=True, exist_ok=True)
+            write_whole(path, Ed25519PrivateKey.generate().private_bytes_raw().hex(), mode=PRIVATE)
+        return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(path.read_text(encoding="ascii")))
+    except OSError as error:
+        raise UsageError(f"cannot use this site's identity in {path}: {error.strerror or error}") from None
+    except ValueError:
+        raise UsageError(
+            f"{path} is not an identity, which has 64 hexadecimal digits; restore it, or delete it for a new one, "
+            "which the other sites then have to accept"
+        ) from None

@@ -1,0 +1,35 @@
+"""What the secure sum of an experiment hides, and what it does not: for `join`, the record and the report."""
+
+from __future__ import annotations
+
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import is_sent
+
+
+def statement(settings: Experiment) -> list[str]:
+    """In plain words, a paragraph each; empty without a secure sum."""
+    if not settings.privacy.has_secure_sum:
+        return []
+    least, workers = settings.privacy.least_sites(settings.workers), settings.workers
+    is_all = least == workers
+    colluding = "any one other site" if least == 3 else f"up to {least - 2} other sites that work together"
+    sites = f"all {workers} sites" if is_all else f"at least {least} of the {workers} sites"
+    not_hidden = [
+        "the model itself, which can reveal something about single samples",
+        "what a sum shows, such as a class that only one site holds, or a site with most of the data",
+        "differences between cohorts: when a site drops out or joins, two sums give an estimate of its update, and a "
+        "dishonest leader or relay can arrange that (privacy.secure_sum: all prevents it)" * (not is_all),
+        "each site's number of samples" * is_sent(settings, "samples"),
+        "the weights with which one site's script begins" * is_sent(settings, "initial"),
+        "who takes part in a round, and when",
+    ]
+    return [
+        f"The secure sum hides each site's update from the relay, from the organiser, and from {colluding}, even the "
+        f"one that leads a round: they see only sums over {sites}. Losses and metrics stay at each site.",
+        f"It does not hide: {'; '.join(filter(None, not_hidden))}.",
+        "It does not protect against a crafted model that a leader sends to all, poisoned updates, or custom code that "
+        "reads the keys.",
+        "It holds only if the sites compare the fingerprint of their identities outside of degan: otherwise the "
+        "organiser can pose as sites.",
+        "No cryptographer has reviewed the protocol.",
+    ]
