@@ -58,6 +58,7 @@ nav:
           - Running a study: study.md
           - At a site: site.md
           - Data protection: protection.md
+          - Secure sum: secure-sum.md
           - Hosts: hosts.md
           - Clusters: clusters.md
           - Security: security.md

@@ -63,6 +63,11 @@ bus: {lease_s: 30.0, replay_bytes: null, unbounded_backlog: 64, finish_timeout_s
   keep_result_h: 72.0, stall_timeout_s: 600.0, begin_with: null, min_peers: 0, on_isolation: stop,
   norm_gate: 10.0, offences: 10, threads: null}
 security: {folder: null, study: null, inputs: null}
+privacy:
+  secure_sum: null
+  change_range: 8.0
+  value_range: 1073741824.0
+  identities: []
 run:
   steps: 5000
   log_every: 10

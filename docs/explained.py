@@ -509,6 +509,15 @@ EXPLANATIONS: dict[str, str] = {
     "security.folder": (
         "Folder with this worker's certificates, password and run key. `{worker}` in it stands for its number."
     ),
+    "privacy.secure_sum": (
+        "Hide each site's update in a [secure sum](secure-sum.md) of at least this many sites, or of `all`."
+    ),
+    "privacy.change_range": "The largest change of a parameter in a round that the secure sum takes.",
+    "privacy.value_range": "The same for buffers, and for the other vectors of an algorithm.",
+    "privacy.identities": (
+        "Fingerprints of the other sites' [identities](secure-sum.md#identities) that this site accepts. With none, "
+        "it pins each on first sight."
+    ),
     "script.arguments": "The script's arguments, the same at all sites. The words after `--` set them.",
     "script.ranks": "Processes of the script at this site, started as `torchrun` would; together they are one worker.",
     "script.sets_steps": "Whether the script's `rounds=` replaces `run.steps`. It is on unless you set `run.steps`.",

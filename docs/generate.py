@@ -45,6 +45,7 @@ PATTERNS = {
     "name": "1 to 64 letters, digits, `.`, `_`, `-`",
     "security.study": "1 to 64 letters, digits, `.`, `_`, `-`",
     "security.inputs": "1 to 64 letters, digits, `.`, `_`, `-`",
+    "privacy.identities": "fingerprints",
     "device": "`auto`, `cpu`, `cuda`, `cuda:N`",
     "model.projected.features": "`owner/model`",
     "classifier.pretrained.features": "`owner/model`",

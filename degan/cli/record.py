@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
+from degan.storage.runs import identities, secure_sum_text
 from degan.storage.runs.folder import SENT, read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise
@@ -45,6 +46,8 @@ def _record(argv: Sequence[str] | None) -> int:
         print("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
     print(f"Not recorded: the relay, or the owner of a Redis, sees {BY_NAME['connection'].what}.")
     print(_guarantee(words.run))
+    if (experiment := read_run(words.run, has_pictures=False).experiment) and experiment.privacy.has_secure_sum:
+        print(*secure_sum_text.statement(experiment), *identities.summaries(words.run, experiment), sep="\n")
     return 0
 
 

@@ -66,7 +66,12 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
 
 def study_page(run: Run) -> str:
     """The report of a study's leader, whose folder has only the last values of each site."""
-    sections = {"sites": sites.table, "study": sites.provenance, "settings": settings.section}
+    sections = {
+        "sites": sites.table,
+        "study": sites.provenance,
+        "privacy": privacy.secure_sum,
+        "settings": settings.section,
+    }
     parts = {name: html_of(section(run)) for name, section in sections.items()}
     moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(changed_s(run.folder)))
     return render(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from degan.runtime.connect import fingerprint, places
@@ -18,6 +18,7 @@ from degan.runtime.first_weights import FirstWeights
 from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
+from degan.training.summed import Summed
 from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import INVITED
 from peers.bus.door import Bus
@@ -60,6 +61,7 @@ class Meeting(Generic[Pattern]):
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
         peer_info: facts about this worker for its peers.
         is_awaited: whether peers wait for this worker's steps. If not, it outlives its lease and their end.
+        sum_of: makes this worker's part in a sum over all sites.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Meeting(Generic[Pattern]):
         may_replay: bool = False,
         peer_info: dict[str, Any] | None = None,
         is_awaited: bool = True,
+        sum_of: Callable[[Context, Bus, dict[str, Any], Summed], SumOverSites] = SumOverSites,
     ):
         settings = context.settings
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
@@ -82,7 +85,7 @@ class Meeting(Generic[Pattern]):
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
         summed = context.learner.summed if isinstance(context.learner, TaskLearner) else None
-        self._sum = None if summed is None or summed.term is None else SumOverSites(context, bus, agreed, summed)
+        self._sum = None if summed is None or summed.term is None else sum_of(context, bus, agreed, summed)
         if has_unchecked_range(agreed):
             self._log(
                 "data: warning: this worker scales its images by their own range, which with mode.noise it does not "

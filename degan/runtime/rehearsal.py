@@ -15,6 +15,7 @@ from degan.algorithms import AllExchange, GraphExchange, OnAll, OnEnd, OnGraph, 
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.runtime.driver import Driver
+from degan.runtime.secure_sum import contract
 from degan.runtime.stand_in import StandIn
 from degan.runtime.training import Training, check_vector
 from degan.runtime.unshared import as_run
@@ -126,7 +127,11 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
         if isinstance(driver.algorithm, OnEnd):
             return _end(driver, mode, stand_in.next_batch, steps)
         if isinstance(mode, InRounds):
-            return _rounds(driver, training, mode.algorithm, shared, stand_in.next_batch, steps)
+            found_in_rounds = _rounds(driver, training, settings, shared, stand_in.next_batch, steps)
+            if settings.privacy.has_secure_sum:
+                posts_moments = found_in_rounds.learns and found_in_rounds.asked is not None
+                contract.check(driver.algorithm, learner.sizes, found_in_rounds.given, posts_moments)
+            return found_in_rounds
         found = []
         for step in range(1, steps + 1):
             nobody.exchanges.clear()
@@ -159,9 +164,10 @@ def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
 
 
 def _rounds(
-    driver: Driver, training: Training, name: str, shared: Any, next_batch: Callable[[], Batch], steps: int
+    driver: Driver, training: Training, settings: Experiment, shared: Any, next_batch: Callable[[], Batch], steps: int
 ) -> Rehearsal:
     """The rounds of a worker that leads, and is its own cohort. Raises UsageError."""
+    name = settings.mode.algorithm
     given = returned(name, "start", shared)
     found, learns = [], False
     for step in range(1, steps + 1):
@@ -175,7 +181,8 @@ def _rounds(
         asked_sizes = None if asked is shared else returned(name, "ask", asked)
         found.append(Rehearsal(given, asked=asked_sizes, answer=returned(name, "answer", answer)))
         taken = training.taken.total()
-        shared = driver.merge(shared, _alone(answer))
+        is_secure = settings.privacy.has_secure_sum
+        shared = driver.merge(shared, contract.MeansOnly.alone(settings, answer) if is_secure else _alone(answer))
         learns = learns or training.taken.total() > taken
         merged = returned(name, "merge", shared)
         if step == steps:

@@ -66,9 +66,15 @@ class SumOverSites:
         stored = Total.read(home) if is_resumed and home is not None else None
         if stored is not None and stored.values.shape == self._own.shape:
             self._total = stored
-            self._post(BOARD, stored.values, {"terms": stored.terms})
+            self._post_total(stored)
         else:
-            self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
+            self._offer_term()
+
+    def _offer_term(self) -> None:
+        self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
+
+    def _post_total(self, total: Total) -> None:
+        self._post(BOARD, total.values, {"terms": total.terms})
 
     def gather(self, start: Start, check: Callable[[], None]) -> None:
         """After the rendezvous: give the total to the network.
@@ -163,7 +169,7 @@ class SumOverSites:
                 total.write(home)
         except OSError as error:
             raise UsageError(f"cannot save {what} in {home}: {error.strerror or error}") from None
-        self._post(BOARD, total.values, {"terms": total.terms})
+        self._post_total(total)
 
         log(f"{what} are added up over {len(total.terms)} workers")
         mine = total.terms.get(self._seats[self._bus.worker])

@@ -10,7 +10,16 @@ from typing import Any
 import msgspec
 
 from degan.errors import SettingsError, UsageError
-from degan.settings import algorithms, code_option, pretrained_defaults, redis_urls, script, seats, yaml_text
+from degan.settings import (
+    algorithms,
+    code_option,
+    pretrained_defaults,
+    redis_urls,
+    script,
+    seats,
+    secure_sum,
+    yaml_text,
+)
 from degan.settings.renamed import renamed_blocks, renamed_override
 from degan.settings.schema.data import OF_FILES, OF_SITES, Data, Own
 from degan.settings.schema.experiment import Experiment
@@ -36,6 +45,7 @@ PRIVATE = (
     *("script.ranks", "script.sets_steps"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
     "run.personal",
+    "privacy.identities",
 )
 
 # `agreed` leaves these settings out at these values: a stored run has digests of the settings that its version knew.
@@ -57,6 +67,9 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "regularisation.reconstruction": 0.0,
     "regularisation.warm_start": 0,
     "mode.own_classes": False,
+    "privacy.secure_sum": None,
+    "privacy.change_range": 8.0,
+    "privacy.value_range": 2.0**30,
     "script.arguments": [],
 }
 
@@ -186,6 +199,8 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
         peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
     if is_start:
+        experiment = secure_sum.filled(experiment, data)
+        secure_sum.check(experiment)
         script.check_algorithm(experiment)
         experiment.check()
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections.abc import Mapping
 from typing import Any
@@ -69,6 +70,22 @@ class KeptState:
         np.random.set_state(numpy)
         for generator, state in zip(generators_of(self._device), of_torch, strict=False):
             generator.set_state(state)
+
+    def reseed(self, secret: int) -> None:
+        """Make the global generators, and those of `keep`, go on in a way that only the secret's holder knows."""
+        random.seed(_mixed(secret, random.getstate()))
+        np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
+        for one in (*generators_of(self._device), *self._objects):
+            if isinstance(one, torch.Generator):
+                one.manual_seed(_mixed(secret, one.get_state().tolist()))
+            elif isinstance(one, np.random.Generator):
+                one.bit_generator.state = type(one.bit_generator)(_mixed(secret, one.bytes(16))).state
+
+
+def _mixed(secret: int, state: Any) -> int:
+    """A seed of 64 bits; processes whose generators were alike stay so."""
+    digest = hashlib.sha256(repr((secret, state)).encode()).digest()
+    return int.from_bytes(digest[:8], "big")
 
 
 def _state_of(one: Any) -> Any:

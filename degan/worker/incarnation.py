@@ -111,7 +111,7 @@ class Incarnation:
             log=log,
             keeps_best=settings.run.keep_best,
             written=injector.saving,
-            hides_best=has_noise(settings),
+            hides_best=has_noise(settings) or settings.privacy.has_secure_sum,
         )
         # Before anybody is met: the others of a run should not wait for a worker that is refused.
         steps = self._resumable(checkpoints, setup)

@@ -81,7 +81,11 @@ class CompanyKeeper:
 
         if not is_ending():
             save(step)
-            self._log(f"no other worker is here after step {step}; waiting for one (bus.on_isolation: wait)")
+            if (privacy := self._settings.privacy).has_secure_sum:
+                least = privacy.least_sites(self._settings.workers)
+                self._log(f"fewer than {least} sites are here after step {step}; waiting for more (privacy.secure_sum)")
+            else:
+                self._log(f"no other worker is here after step {step}; waiting for one (bus.on_isolation: wait)")
         while not is_ending() and not mode.serve(step):
             if is_stopped():
                 return False

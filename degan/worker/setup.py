@@ -7,6 +7,7 @@ import copy
 import hashlib
 import json
 import logging
+import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -159,7 +160,9 @@ class Setup:
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
         _check_classes(settings, source, parts)
-        shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)
+        # With a known order of batches a resume would repeat an update, in a sum with other sites.
+        order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
+        shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size)
         if len(shard) < settings.data.batch_size:
             log.info(
                 "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size

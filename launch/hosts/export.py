@@ -9,6 +9,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.settings import parse
+from degan.storage.runs import identities
 from degan.storage.runs.audit_log import Record
 from degan.storage.runs.folder import SENT, SETTINGS
 from degan.storage.runs.model_names import OWN
@@ -18,7 +19,7 @@ from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     """The files and folders that are sent, and the real images that stay; all relative to `folder`.
 
-    A worker's lone and personal models always stay.
+    A worker's lone and personal models, and its keys, always stay.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
@@ -26,6 +27,8 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     keeps_images = not real_images and _has_own_data(folder)
     sent, kept = list[Path](), list[Path]()
     for home, inner, names in os.walk(folder):
+        if Path(home) == folder:
+            inner[:] = [name for name in inner if name != identities.FOLDER]
         if Path(home).parent == folder:
             inner[:] = [name for name in inner if name not in OWN]
         sent.append(Path(home).relative_to(folder))

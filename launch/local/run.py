@@ -73,7 +73,8 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
                 raise
             board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
-                goes_on = plan.experiment.is_script
+                # The others would wait for ever for a site that their secure sum needs.
+                goes_on = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
                 ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, goes_on).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")

@@ -20,8 +20,9 @@ from degan.errors import UsageError
 from degan.settings import Experiment, code_option
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
-from degan.storage.runs import events, next_command
+from degan.storage.runs import events, next_command, secure_sum_text
 from degan.storage.runs.environment import version_of
+from degan.storage.runs.identities import Identities
 from degan.storage.runs.outgoing import disclosure
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
@@ -105,8 +106,11 @@ def run(
 
         verb = "is invited to" if is_check or unread else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
-        for line in disclosure(experiment):
+        for line in [*disclosure(experiment), *secure_sum_text.statement(experiment)]:
             log.log(line)
+        if is_check and experiment.privacy.has_secure_sum:
+            identity = Identities(experiment, invited.worker, folder).own_fingerprint
+            log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         words = [str(invited.worker), "--config", str(settings), "--out", str(folder)]
         words += [word for one in mine for word in ("--set", one)]
         words += ["--code", of_workers] if (of_workers := code_option.for_workers(code, experiment)) else []

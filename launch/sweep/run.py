@@ -308,7 +308,9 @@ def dry(sweep: Sweep, log: Log) -> int:
     swept = {setting.partition("=")[0] for setting in sweep.cells[0].settings}
     has_files = sweep.base.data.name in OF_SITES or sweep.base.data.root
     if sweep.way.command == LOCAL.command and has_files and not swept & {"data", "data.name", "data.root"}:
-        check_data(degan.settings.changed(sweep.base, mode={"name": "local"}), sweep.code, sweep.commands, log)
+        check_data(
+            degan.settings.changed(sweep.base, mode={"name": "local"}, privacy={}), sweep.code, sweep.commands, log
+        )
     finished = sweep.finished
     for cell in sweep.cells:
         log.show(f"{cell.name}{' (finished)' if cell.name in finished else ''}")

@@ -109,6 +109,11 @@ class LeaseKeeper:
         if self._failure is not None:
             raise self._failure
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease has been renewed recently enough that no peer can have seen it expire."""
+        return self._failure is None and self._now() - self._renewed_at < self._lease_s
+
     def hear(self, leases: Iterable[Lease]) -> frozenset[int]:
         """Take over what others have heard; returns the workers of which anything is known. It is shown with the next
         renewal, and at once if it names another worker."""

@@ -94,6 +94,8 @@ class Fleet:
         network: the workers reach each other's Redis through links of it, each pair its own.
         by_command: start `python -m degan.worker`, which takes seconds; else its main in a forked process.
         pace: the time of a step as a multiple of its computing.
+        has_relay: all workers use the first node.
+        code: the text of a file for `--code`.
 
     Attributes:
         mode: its name.
@@ -114,11 +116,16 @@ class Fleet:
         by_command: bool = False,
         pace: float = PACE,
         lease_s: float = LEASE_S,
+        has_relay: bool = False,
+        code: str = "",
     ):
         self.folder, self.workers, self.out = folder, workers, folder / "run"
         folder.mkdir(parents=True, exist_ok=True)
         self.lease_s, self._settings, self.mode = lease_s, settings, mode
         self._by_command, self._pace = by_command, pace
+        self._code = ["--code", folder / "chaos_code.py"] if code else []
+        if code:
+            self._code[1].write_text(code, encoding="utf-8")
         self.faults = Faults.parse(script, workers)
         self.incarnations: list[list[Any]] = [[] for _ in range(workers)]
         # For each worker (time, step), one entry for each change of the last step in its stats.
@@ -132,7 +139,7 @@ class Fleet:
         self._closing = threading.Event()
         self._watch = threading.Thread(target=self._look, name="fleet-watch", daemon=True)
         try:
-            for number in range(workers):
+            for number in range(1 if has_relay else workers):
                 self.nodes.append(Node(folder / f"redis{number}", is_durable))
         except BaseException:
             self.close()
@@ -160,6 +167,7 @@ class Fleet:
             f"redis://127.0.0.1:{self.links[number, node].port}/0" if (number, node) in self.links else found.url
             for node, found in enumerate(self.nodes)
         ]
+        urls *= self.workers // len(urls)
         return BASE.format(name="chaos", peers=json.dumps(urls), mode=self.mode, lease_s=self.lease_s)
 
     @property
@@ -173,7 +181,7 @@ class Fleet:
         """Start a worker; without its faults it keeps the pace, its attack and other faults of no step."""
         log = self.folder / f"w{number}-{len(self.incarnations[number])}.log"
         overrides = [word for setting in (*self._settings, *settings) for word in ("--set", setting)]
-        line = [number, "--config", self._file(number), "--out", self.out, *overrides, *words]
+        line = [number, "--config", self._file(number), "--out", self.out, *overrides, *self._code, *words]
         mine = [fault for fault in self.faults.faults if not fault.is_redis and fault.number == number]
         kept = [str(fault) for fault in mine if has_faults or fault.step is None]
         if self._pace > 1 and not any(fault.action == "slow" and fault.step is None for fault in mine):

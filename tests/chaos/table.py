@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
-from tests.chaos import byzantine_faults, data_faults, network_faults, node_faults, redis_faults, worker_faults
+from tests.chaos import (
+    byzantine_faults,
+    data_faults,
+    network_faults,
+    node_faults,
+    redis_faults,
+    secure_faults,
+    worker_faults,
+)
 from tests.chaos.trial import Scenario
 
-KINDS = (worker_faults, redis_faults, network_faults, data_faults, byzantine_faults, node_faults)
+KINDS = (worker_faults, redis_faults, network_faults, data_faults, byzantine_faults, node_faults, secure_faults)
 
 
 def scenarios() -> list[Scenario]:

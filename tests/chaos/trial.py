@@ -28,7 +28,7 @@ class Scenario:
     """One fault.
 
     Attributes:
-        number: of the fault in the table of docs/reliability.md, 1 to 20.
+        number: of the fault in the table of docs/reliability.md, 1 to 27.
         name: the fault, for people.
         mode: the mode and its settings.
         expected: the expected result.

@@ -97,8 +97,8 @@ MUTANTS = (
     Mutant(
         "a leader whose last peer leaves as a round begins trains it alone",
         LEADER,
-        "if self._needs_a_peer and set(live) <= {self._me}:",
-        "if self._needs_a_peer and not live:",
+        "return self._needs_a_peer and set(live) <= {self._me}",
+        "return self._needs_a_peer and not live",
         f"{PARTS}a_leader_whose_last_peer_leaves_as_a_round_begins_does_not_train_alone",
     ),
     Mutant(

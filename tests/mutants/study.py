@@ -26,7 +26,7 @@ MUTANTS = (
     Mutant(
         "the round in which the last peer leaves counts",
         "degan/runtime/on_rounds/leader.py",
-        "if awaited.senders and not has_heard and self._is_deserted():",
+        "if gathered.is_unheard and self._is_deserted():",
         "if False:",
         SITES + "test_a_round_in_which_the_last_peer_dies_is_repeated",
     ),

@@ -27,6 +27,11 @@ OF_SITES += ("plane", "extra_images")
 OF_SITES += ("exclude", "masks", "part_folders", "file_column", "part_column")
 # The blocks that a setting or a value needs.
 BLOCKS = {
+    "secure_sum": {"mode": {"name": "federated", "fraction": 1.0}},
+    **{
+        name: {"mode": {"name": "federated"}, "privacy": {"secure_sum": 3}}
+        for name in ("change_range", "value_range", "identities")
+    },
     "moments": {"mode": {"name": "cellular", "codec": "raw"}},
     "momentum": {"optimiser": {"algorithm": "sgd"}},
     "weight_clip": {"loss": "wasserstein_gp"},

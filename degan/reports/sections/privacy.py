@@ -10,6 +10,7 @@ from degan.reports.matrix import Matrix, by_place, worker_names
 from degan.reports.sections.loose import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
+from degan.storage.runs import identities, secure_sum_text
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number, whole
 
@@ -20,7 +21,7 @@ def section(run: Run) -> list[Block]:
     """The figures of the record; a damaged one has fewer."""
     record = run.privacy
     if not record:
-        return []
+        return secure_sum(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(whole, as_list(record.get(RESUMES))) if step is not None]
     reached, epsilon = _reached(run), number(record.get("epsilon"))
@@ -34,6 +35,13 @@ def section(run: Run) -> list[Block]:
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
         Grid([_by_distance(record), _by_pair(record)], "wide"),
     ]
+
+
+def secure_sum(run: Run) -> list[Block]:
+    """What the secure sum hides, if the run has one."""
+    if run.experiment is None or not (lines := secure_sum_text.statement(run.experiment)):
+        return []
+    return [Heading("Privacy"), *lines, *identities.summaries(run.folder, run.experiment)]
 
 
 def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:

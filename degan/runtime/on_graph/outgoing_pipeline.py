@@ -47,6 +47,9 @@ def state_to_send(
         None where there is noise and the neighbours have not seen the model.
     """
     vectors, counters = learner.state(wanted)
+    if settings.privacy.has_secure_sum:
+        # An optimiser's counter has its network's name, and is of this site's training alone.
+        return vectors, {name: 0 if name in learner.sizes else count for name, count in counters.items()}
     if not has_noise(settings):
         return vectors, counters
     assert not any(map(names.is_moment, vectors)), "the optimiser's state is made of gradients without noise"

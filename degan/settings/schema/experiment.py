@@ -40,6 +40,7 @@ from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.settings.schema.privacy import Privacy
 from degan.settings.schema.run import Run
 from degan.settings.schema.script import Script
 
@@ -67,6 +68,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     mode: Mode = PartialExchange()
     bus: Bus = Bus()
     security: Security = Security()
+    privacy: Privacy = Privacy()
     run: Run = Run()
     script: Script = Script()
 

@@ -9,7 +9,8 @@
 | `degan hosts` | which files stay on their host |
 | docs/protection.md | its table; a test compares them |
 
-To send something new, add its entry here. The entry has to say what happens to it in a run with `mode.noise`.
+To send something new, add its entry here. The entry has to say what happens to it in a run with `mode.noise`. With
+`privacy.secure_sum` it is sent only if `WITH_SECURE_SUM` has it.
 `degan.storage.runs.outgoing_fields` lists the fields within the structured messages.
 """
 
@@ -112,6 +113,10 @@ def has_noise(settings: Experiment) -> bool:
     return isinstance(settings.mode, Gossip) and not isinstance(settings.mode.noise, NoNoise)
 
 
+def _is_secure(settings: Experiment) -> bool:
+    return settings.privacy.has_secure_sum
+
+
 def _in(*modes: Any) -> Callable[[Experiment], bool]:
     return lambda settings: isinstance(settings.mode, modes)
 
@@ -143,6 +148,8 @@ def _may_swap(settings: Experiment) -> bool:
 
 def _sends_samples(settings: Experiment) -> bool:
     mode = settings.mode
+    if _is_secure(settings):
+        return isinstance(mode, Federated) and mode.weighting == "size"
     return isinstance(mode, InRounds) or isinstance(mode, AtTheEnd) and mode.share_histograms
 
 
@@ -220,6 +227,28 @@ def _trained(settings: Experiment) -> list[str]:
 
 def _answers(settings: Experiment) -> list[str]:
     return [f"answers to a leader: {_trained(settings)[0]}"]
+
+
+def _masked(settings: Experiment) -> list[str]:
+    trained = " and ".join([*_trained(settings), *_buffers(settings)])
+    return [f"masked, so that only their sum over the sites can be read: {trained}"]
+
+
+def _masked_sums(settings: Experiment) -> list[str]:
+    if isinstance(settings.classifier, Pretrained):
+        what = "how many images of each class it has, and sums of their pretrained features"
+    else:
+        what = "if the model has a degan.Standardise layer, the count, the sum and the sum of squares of each input"
+    return [f"once, masked, so that only the total of all sites can be read: {what}; and that total"]
+
+
+def _report(settings: Experiment) -> list[str]:
+    if not _is_secure(settings):
+        return []
+    return [
+        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, digests of its "
+        "settings, class names and weights, and whether an error has ended it (not its text)"
+    ]
 
 
 def _shared(settings: Experiment) -> list[str]:
@@ -322,6 +351,20 @@ KINDS = (
         "rounds",
         _in(InRounds),
         details=_answers,
+    ),
+    Kind(
+        ("masked",),
+        "answers to a leader, masked so that only their sum can be read",
+        "a secure sum",
+        _is_secure,
+        details=_masked,
+    ),
+    Kind(("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure),
+    Kind(
+        ("seed", "decline", "attempt"),
+        "the seed that opens a complete sum, or that it declines a round; as a leader, who is in a sum",
+        "a secure sum",
+        _is_secure,
     ),
     Kind(
         ("model", "given", "smooth"),
@@ -438,6 +481,13 @@ KINDS = (
         details=_sums,
     ),
     Kind(
+        ("masked_sums", "total"),
+        "`sums`, masked so that only their total can be read",
+        "the same, with a secure sum",
+        lambda settings: _is_secure(settings) and _may_sum(settings),
+        details=_masked_sums,
+    ),
+    Kind(
         ("summary",),
         "which classes it has, the mean and standard deviation of each colour channel, and its classifier's accuracy",
         "one shot",
@@ -476,6 +526,7 @@ KINDS = (
         "error has ended it (not its text)",
         "a study",
         _is_site,
+        details=_report,
     ),
     Kind(
         ("verdict",),
@@ -488,8 +539,8 @@ KINDS = (
     Kind(
         ("progress",),
         "its step, and how many bytes it has sent and received",
-        "with noise",
-        has_noise,
+        "with noise or a secure sum",
+        lambda settings: has_noise(settings) or _is_secure(settings),
         WithNoise.PUBLIC,
     ),
     Kind(
@@ -560,6 +611,11 @@ KINDS = (
     ),
 )
 BY_NAME = {name: kind for kind in KINDS for name in kind.names}
+# The only kinds of a run with a secure sum, by their first names. Any model in them is the shared one.
+WITH_SECURE_SUM = frozenset(
+    {"masked", "card", "seed", "masked_sums", "model", "asked", "final", "samples", "range", "digest", "report"}
+    | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial"}
+)
 
 
 # --- its readers ----------------------------------------------------------------------------------------
@@ -568,8 +624,9 @@ BY_NAME = {name: kind for kind in KINDS for name in kind.names}
 def sent_in(settings: Experiment) -> list[Kind]:
     """The kinds that a worker of this experiment may send, and no others."""
     is_noisy = has_noise(settings)
+    kinds = [kind for kind in KINDS if kind.names[0] in WITH_SECURE_SUM] if _is_secure(settings) else KINDS
     return [
-        kind for kind in KINDS if kind.is_sent(settings) and not (is_noisy and kind.with_noise is WithNoise.WITHHELD)
+        kind for kind in kinds if kind.is_sent(settings) and not (is_noisy and kind.with_noise is WithNoise.WITHHELD)
     ]
 
 

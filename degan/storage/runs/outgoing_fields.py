@@ -135,7 +135,7 @@ def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 # --- hello ----------------------------------------------------------------------------------------------
 
 OF_HELLO = ("agreed", "checkpoints", "peer_info")
-OF_PEER_INFO = ("samples", "histogram")
+OF_PEER_INFO = ("samples", "histogram", "card")
 # What workers compare beside their settings and the ranges of their values, each with its kind. The format of the data
 # is the same at all workers of a run, so it tells a worker nothing about another one.
 FACTS = {

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import operator
 import os
+import secrets
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
@@ -119,6 +120,7 @@ class WorkerRounds(Rounds):
 
         terms = (self.site.agree_on_steps(total), self.site.settings.keep_local) if self.site else None
         total, keep_local = self._ranks.tell(terms)
+        self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
         self._tensors = ScriptTensors(networks, keep_local)
         self._changing = [name for name in self._tensors.now() if name not in set(self._tensors.frozen)]
@@ -144,6 +146,9 @@ class WorkerRounds(Rounds):
             self._ranks.share(self._tensors.now(), self._changing)
             if restored:
                 self._kept.load(self._ranks.own_of(restored))
+            if self._is_secure and (restored or not has_trained):
+                # With a known order of batches a resume would repeat an update, in a sum with other sites.
+                self._kept.reseed(self._ranks.tell(secrets.randbits(63)))
         except UsageError as error:
             self._has_left = True
             _refuse(self._call.refusal(error))

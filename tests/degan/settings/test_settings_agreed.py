@@ -39,6 +39,7 @@ PRIVATE = {
     "bus.threads",
     "security.folder",
     "security.inputs",
+    "privacy.identities",
     "script.ranks",
     "script.sets_steps",
 }
