@@ -22,8 +22,8 @@ MUTANTS = (
     Mutant(
         "workers with the same data train in the same order",
         SETUP,
-        "parts[worker], settings.seed, worker, settings",
-        "parts[worker], settings.seed, 0, settings",
+        "parts[worker], order_seed, worker, settings",
+        "parts[worker], order_seed, 0, settings",
         "tests/degan/data/test_training_data.py::test_with_own_data_a_worker_has_all_it_finds_and_knows_only_itself",
     ),
     Mutant(
