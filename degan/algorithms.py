@@ -68,7 +68,7 @@ Vectors = Mapping[str, np.ndarray]
 DETAILS = "details"
 # Called in each local step with the gradient, the weights that it belongs to, and their place in `model`; returns the
 # gradient to apply.
-Correct = Callable[[np.ndarray, np.ndarray, slice], np.ndarray]
+Correct = Callable[[Any, Any, slice], Any]
 
 Value = TypeVar("Value")
 
@@ -197,7 +197,9 @@ class _Training(Protocol):
     def network(self, name: str, reader: FrameType | None = None) -> np.ndarray: ...
     def load(self, name: str, values: np.ndarray) -> None: ...
     def data(self, batches: int) -> Iterable[Any]: ...
-    def train(self, correct: Correct | None) -> int: ...
+    def train(self, correct: Correct | None, on_device: bool = False) -> int: ...
+    def to_device(self, values: np.ndarray) -> Any: ...
+    def to_host(self, values: Any) -> np.ndarray: ...
     def gradient(self, same_batch: bool = False) -> np.ndarray: ...
     def apply(self, gradient: np.ndarray) -> None: ...
     def note(self, figures: Mapping[str, float]) -> None: ...
@@ -219,6 +221,14 @@ class AllExchange(Protocol):
 
     def combine(self, gradient: np.ndarray) -> np.ndarray: ...
     def agree(self, model: np.ndarray) -> np.ndarray: ...
+
+    def combine_in_place(self) -> bool:
+        """As `OnAll.combine_in_place`; False where the caller has to do it by copies."""
+        return False
+
+    def agree_in_place(self) -> bool:
+        """The same of `OnAll.agree_in_place`."""
+        return False
 
 
 class GraphExchange(Protocol):
@@ -303,9 +313,22 @@ class Algorithm:
         """The learning rate of this step, with its schedule; of a GAN the generator's."""
         return self._training.lr
 
-    def train(self, correct: Correct | None = None) -> int:
-        """Take `local_steps` steps on this worker's own data; returns how many, for a weak worker may take fewer."""
-        return self._training.train(correct)
+    def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
+        """Take `local_steps` steps on this worker's own data; returns how many, for a weak worker may take fewer.
+
+        Args:
+            on_device: `correct` gets and returns vectors as those of `to_device`, so that none leaves the device.
+                There a result that is not finite counts as zeros.
+        """
+        return self._training.train(correct, on_device)
+
+    def to_device(self, values: np.ndarray) -> Any:
+        """A copy of a vector beside the networks: an array on a CPU, else a tensor. Both have slices and `+ - * /`."""
+        return self._training.to_device(values)
+
+    def to_host(self, values: Any) -> np.ndarray:
+        """The inverse of `to_device`."""
+        return self._training.to_host(values)
 
     def data(self, batches: int) -> Iterable[Any]:
         """The next batches of this worker's own data, each with `samples` and `labels`."""
@@ -348,7 +371,7 @@ class Algorithm:
 class OnAll(Algorithm):
     """Workers that are equals, and exchange one vector with all others, a part of it in each step (`parts`).
 
-    A step uses one of the two methods, once. After the last step one more comes without data, so that nothing is lost:
+    A step uses one of the methods, once. After the last step one more comes without data, so that nothing is lost:
     there `train` takes no step, and `gradient` is zeros.
     """
 
@@ -358,6 +381,16 @@ class OnAll(Algorithm):
         """The mean (or `reduce`) of our gradient and all that has come; each value counts exactly once."""
         with self._driver.exchanging(gradient):
             return self._exchange.combine(gradient)
+
+    def combine_in_place(self) -> None:
+        """`self.apply(self.combine(self.gradient()))`, for which only the parts that travel leave the device."""
+        if not self._exchange.combine_in_place():
+            self.apply(self.combine(self.gradient()))
+
+    def agree_in_place(self) -> None:
+        """`self.model = self.agree(self.model)`, which copies and touches only the parts that travel."""
+        if not self._exchange.agree_in_place():
+            self.model = self.agree(self.model)
 
     def agree(self, model: np.ndarray) -> np.ndarray:
         """Our model, moved to what the workers agree on. Running statistics are averaged where a run saves or shows."""

@@ -18,11 +18,12 @@ class FedProx(OnRounds):
     search_space = {"local_steps": [2, 10, 40], "mu": [0.01, 0.1, 1.0]}
 
     def answer(self, asked: Vectors) -> Vectors:
-        self.model = shared = asked["model"]
+        self.model = asked["model"]
+        shared = self.to_device(asked["model"])
 
         def pulled(gradient: np.ndarray, weights: np.ndarray, part: slice) -> np.ndarray:
             with_pull: np.ndarray = gradient + self.mu * (weights - shared[part])
             return with_pull
 
-        self.train(pulled)
+        self.train(pulled, on_device=True)
         return {"model": self.model}

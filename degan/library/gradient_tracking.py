@@ -26,15 +26,15 @@ class GradientTracking(OnGraph):
         self.repair, self.repair_until = np.zeros(0, np.float32), 0
 
     def step(self) -> None:
-        estimate = np.zeros_like(self.correction)
+        correction, estimate = self.to_device(self.correction), self.to_device(np.zeros_like(self.correction))
 
         def corrected(gradient: np.ndarray, weights: np.ndarray, part: slice) -> np.ndarray:
-            tracked: np.ndarray = gradient + self.correction[part]
+            tracked: np.ndarray = gradient + correction[part]
             estimate[part] += tracked / self.local_steps
             return tracked
 
-        self.train(corrected)
-        received = self.exchange(model=self.model, estimate=estimate)
+        self.train(corrected, on_device=True)
+        received = self.exchange(model=self.model, estimate=self.to_host(estimate))
         self.model = received.mean("model")
         self.correction += received.flow("estimate")
 

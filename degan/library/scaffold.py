@@ -30,16 +30,16 @@ class SCAFFOLD(OnRounds):
 
     def answer(self, asked: Vectors) -> Vectors:
         self.model = asked["model"]
-        correction = asked["control"] - self.control
-        gradients = np.zeros_like(self.control)
+        correction = self.to_device(asked["control"] - self.control)
+        gradients = self.to_device(np.zeros_like(self.control))
 
         def corrected(gradient: np.ndarray, weights: np.ndarray, part: slice) -> np.ndarray:
             gradients[part] += gradient
             with_control: np.ndarray = gradient + correction[part]
             return with_control
 
-        steps = self.train(corrected)
-        self.previous, self.control = self.control, gradients / steps
+        steps = self.train(corrected, on_device=True)
+        self.previous, self.control = self.control, self.to_host(gradients) / steps
         return {"model": self.model, "control": self.control}
 
     def on_unmerged(self) -> None:

@@ -37,7 +37,7 @@ class PartialExchange(OnAll, zero_copy=True):
 
     def step(self) -> None:
         if self.exchange == "gradients":
-            self.apply(self.combine(self.gradient()))
+            self.combine_in_place()
         else:
             self.train()
-            self.model = self.agree(self.model)
+            self.agree_in_place()

@@ -13,8 +13,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
+from typing import Any
 
 import numpy as np
+import torch
 
 from degan.algorithms import Correct, Layer
 from degan.data.base import Batch
@@ -23,11 +25,11 @@ from degan.runtime.variances import Variances
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
 from degan.training import names
+from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
-from degan.training.guard import NonFiniteGuard
+from degan.training.guard import LARGEST, NonFiniteGuard
 from degan.training.learner import Counters, Learner, Section
-
-BLOCK_VALUES = 4096
+from degan.training.transfers import has_any, vector_to_device
 
 
 def new(size: int) -> np.ndarray:
@@ -144,13 +146,35 @@ class Training:
             vectors = names.split(_writable(values), self.learner.sizes, self.vectors)
             self.learner.load(vectors, self.counters)
             return
-        size = self.learner.size
-        statistics = self.learner.statistics()
-        if values.shape != (size + statistics.size,):
-            raise ValueError(f"the model has {size + statistics.size:,} values, and not shape {values.shape}")
+        size, statistics = self.learner.size, self._statistics_size
+        if values.shape != (size + statistics,):
+            raise ValueError(f"the model has {size + statistics:,} values, and not shape {values.shape}")
         self.learner.load_parameters(self._whole, _writable(values[:size]))
-        if statistics.size:
+        if statistics:
             self.learner.load_statistics(values[size:])
+
+    @functools.cached_property
+    def _statistics_size(self) -> int:
+        return self.learner.statistics().size
+
+    def change_weights(self, change: Callable[[np.ndarray | DeviceVector], object]) -> None:
+        """Let a function change the trained values where they are, without a copy."""
+        if (resident := self.learner.resident()) is not None:
+            change(DeviceVector(resident[0]))
+            return
+        weights = self.learner.parameters(self._whole)
+        change(weights)
+        self.learner.load_parameters(self._whole, weights)
+
+    def to_device(self, values: np.ndarray) -> Any:
+        """As `Algorithm.to_device`. Raises ValueError: this is no vector."""
+        check_vector(values)
+        resident = self.learner.resident()
+        return values.copy() if resident is None else vector_to_device(values, resident[0].device)
+
+    def to_host(self, values: Any) -> np.ndarray:
+        """As `Algorithm.to_host`."""
+        return values.detach().to("cpu", copy=True).numpy() if isinstance(values, torch.Tensor) else np.array(values)
 
     @contextlib.contextmanager
     def counting(self, steps: int) -> Iterator[None]:
@@ -217,7 +241,12 @@ class Training:
             )
 
     def data(self, batches: int) -> Iterator[Batch]:
-        """As `Algorithm.data`."""
+        """As `Algorithm.data`; a `zero_copy` algorithm gets the samples where they are, and any other on the host."""
+        for batch in self._batches(batches):
+            is_away = self.copies and self.sample_shape and not batch.samples.is_cpu
+            yield Batch(batch.samples.cpu(), batch.labels) if is_away else batch
+
+    def _batches(self, batches: int) -> Iterator[Batch]:
         self._check_steps()
         if self._next_batch is not None:
             for _ in range(batches):
@@ -227,11 +256,11 @@ class Training:
     def _data_for(self, seconds: float) -> Iterator[Batch]:
         """The next batches, until a time is over; at least one."""
         began = time.monotonic()
-        yield from self.data(1)
+        yield from self._batches(1)
         while time.monotonic() - began < seconds:
-            yield from self.data(1)
+            yield from self._batches(1)
 
-    def train(self, correct: Correct | None = None) -> int:
+    def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
         """As `Algorithm.train`; the losses are the means over the steps."""
         if self._next_batch is None:
             return 0
@@ -243,11 +272,13 @@ class Training:
             return 1
         sums: dict[str, float] = {}
         steps = skipped = 0
-        for batch in self.data(self.steps) if self.time_s is None else self._data_for(self.time_s):
+        for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
             for section in self._sections:
                 gradient, losses, is_fine = self.guard.gradients(section, batch)
-                if is_fine and correct is not None:
+                if is_fine and correct is not None and on_device and isinstance(gradient, torch.Tensor):
+                    gradient = self._corrected_on_device(correct, gradient, section)
+                elif is_fine and correct is not None:
                     weights = self._readable(self.learner.parameters(section))
                     gradient = correct(self._readable(to_numpy(gradient)), weights, slice(*section))
                     check_vector(gradient, "the corrected gradient")
@@ -265,11 +296,31 @@ class Training:
         self.losses.update(sums | self._notes)
         return steps
 
+    def _corrected_on_device(
+        self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section
+    ) -> torch.Tensor:
+        """Raises ValueError: the function gives something else than such a gradient."""
+        resident = self.learner.resident()
+        assert resident is not None, "the gradient is on an accelerator"
+        weights = resident[0][slice(*section)]
+        if self.copies:
+            gradient, weights = gradient.clone(), weights.clone()
+        found = correct(gradient, weights, slice(*section))
+        if not isinstance(found, torch.Tensor) or _form(found) != _form(gradient):
+            seen = _form(found) if isinstance(found, torch.Tensor) else f"a {type(found).__name__}"
+            raise ValueError(f"the corrected gradient is {seen}; expected {_form(gradient)}, as of self.to_device")
+        return self.guard.zero_unless_usable(found)
+
     def gradient(self, same_batch: bool = False) -> np.ndarray:
         """As `Algorithm.gradient`; zeros without data, and where the gradient cannot be used."""
         self._check_steps()
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
+        # From a GPU it travels only here, where others need it.
+        return self._readable(to_numpy(self._gradient(same_batch)))
+
+    def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
+        assert self._next_batch is not None, "this step has data"
         self.writes.before_change()
         if not same_batch:
             self._batch = self._next_batch()
@@ -279,8 +330,23 @@ class Training:
             self.on_repeat()
         gradient, losses, self.is_fresh = self.guard.gradients(self._whole, self._batch)
         self.losses.update(losses, **self._notes)
-        # From a GPU it travels only here, where others need it.
-        return self._readable(to_numpy(gradient))
+        return gradient
+
+    def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
+        """As `apply` of the next `gradient`, which a function changes in between; False without accelerator or data."""
+        if self.learner.resident() is None or self._next_batch is None:
+            return False
+        gradient = self._gradient()
+        assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
+        vector = DeviceVector(gradient, self.guard.largest)
+        change(vector)
+        assert vector.bound is not None, "it had one before"
+        # The device is asked only where the bound leaves a doubt.
+        is_usable = vector.bound < LARGEST / 2 or self.guard.allows_together(gradient)
+        if is_usable and (self.is_fresh or vector.bound):
+            self.learner.apply(self._whole, gradient)
+            self.taken[self._whole] += 1
+        return True
 
     def _readable(self, values: np.ndarray) -> np.ndarray:
         """Memory of the learner as the algorithm may have it."""
@@ -291,7 +357,7 @@ class Training:
         self._check_steps()
         check_vector(gradient)
         self.writes.before_change(gradient)
-        if self.guard.allows_together(gradient) and (self.is_fresh or _has_any(gradient)):
+        if self.guard.allows_together(gradient) and (self.is_fresh or has_any(gradient)):
             self.learner.apply(self._whole, _writable(gradient))
             self.taken[self._whole] += 1
 
@@ -310,11 +376,10 @@ def check_vector(vector: object, name: str = "this") -> None:
     raise ValueError(f"{name} is {seen}; expected a float32 array of one dimension")
 
 
+def _form(values: torch.Tensor) -> str:
+    return f"{values.dtype} {tuple(values.shape)} on {values.device}"
+
+
 def _writable(values: np.ndarray) -> np.ndarray:
     """The values; a copy where torch would warn of an array that may not be written to."""
     return values if values.flags.writeable else values.copy()
-
-
-def _has_any(values: np.ndarray) -> bool:
-    """Whether any value is not zero; mostly the first block has one."""
-    return any(values[start : start + BLOCK_VALUES].any() for start in range(0, values.size, BLOCK_VALUES))

@@ -35,6 +35,7 @@ from torch.nn.parameter import is_lazy
 
 from degan.errors import UsageError
 from degan.models.evaluating import restored
+from degan.training.transfers import to_device
 
 Result = TypeVar("Result")
 
@@ -147,7 +148,7 @@ class Group:
             # `data`, because a graph that still waits for its backward pass has the buffer, and does not need it.
             buffers.append(buffer.data)
         if buffers:
-            parts = zip(values.to(self.values.device).split(self._statistics_sizes), buffers, strict=True)
+            parts = zip(to_device(values, self.values.device).split(self._statistics_sizes), buffers, strict=True)
             torch._foreach_copy_(buffers, [one if to.dim() == 1 else one.view(to.shape) for one, to in parts])
 
     @torch.no_grad()

@@ -3,6 +3,8 @@
 So a value that is not finite is never applied or sent. A usable gradient cannot make weights that are not finite:
 Adam's step is bounded by its rate, and the step of plain descent by 1e19 times the rate. A forward pass updates
 BatchNorm's running statistics before the gradient is known; with a skipped step the guard restores the statistics.
+
+On an accelerator a step waits once, for the losses and all that the guard needs.
 """
 
 from __future__ import annotations
@@ -35,12 +37,16 @@ class NonFiniteGuard:
 
     Attributes:
         counts: the number of skipped updates by reason, for `dropped` in stats.jsonl.
+        largest: on an accelerator, the largest magnitude in the newest gradient as `gradients` has returned it.
     """
 
     def __init__(self, learner: Learner, log: Callable[[str], None]):
         self._learner, self._log = learner, log
         self.counts: Counter[str] = Counter()
         self._in_a_row = 0
+        self.largest = 0.0
+        # Whether `zero_unless_usable` has dropped a gradient; it is read with the figures of the next step.
+        self._was_zeroed: list[torch.Tensor] = []
 
     def dropped(self, others: Mapping[str, int]) -> dict[str, int]:
         """`dropped` of stats.jsonl: these counts of the wire, with those of this guard."""
@@ -56,9 +62,10 @@ class NonFiniteGuard:
         """
         before = self._learner.snapshot()
         gradient, losses = self._learner.gradients(section, batch)
+        self.largest = 0.0
         if self._learner.has_skipped and self.is_sound():
             return gradient, losses, False
-        if isinstance(gradient, torch.Tensor) and losses:
+        if isinstance(gradient, torch.Tensor):
             losses, is_fine = self._copied(gradient, losses)
             is_fine = self._count(is_fine)
         else:
@@ -70,12 +77,23 @@ class NonFiniteGuard:
 
     def _copied(self, gradient: torch.Tensor, losses: dict[str, torch.Tensor]) -> tuple[dict[str, float], bool]:
         """The losses of a step on a GPU, and whether its gradient and the statistics are usable; all in one copy."""
-        # The zero is for a network that is local as a whole: an empty vector has no such norm.
-        parts = [one for one in (gradient, *self._learner.local_gradients()) if len(one)] or [gradient.new_zeros(1)]
-        is_usable = torch.stack([torch.linalg.vector_norm(one, torch.inf) for one in parts]).max() < LARGEST
-        is_sound = torch.as_tensor(self._learner.snapshot()).isfinite().all()
-        *found, is_fine = torch.stack([*losses.values(), (is_usable & is_sound).float()]).tolist()
-        return dict(zip(losses, found, strict=True)), bool(is_fine)
+        largest = _largest(gradient)
+        is_fine = (largest < LARGEST) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
+        for local in self._learner.local_gradients():
+            is_fine &= _largest(local) < LARGEST
+        zeroed, self._was_zeroed = self._was_zeroed, []
+        found = torch.stack([one.float() for one in (is_fine, largest, *losses.values(), *zeroed)]).tolist()
+
+        if dropped := int(sum(found[2 + len(losses) :])):
+            self.counts["own_not_finite"] += dropped
+        self.largest = found[1] if found[0] else 0.0
+        return dict(zip(losses, found[2:], strict=False)), bool(found[0])
+
+    def zero_unless_usable(self, gradient: torch.Tensor) -> torch.Tensor:
+        """A gradient on an accelerator, or zeros where it is not usable; to skip the step would take a second wait."""
+        is_unusable = ~(_largest(gradient) < LARGEST)
+        self._was_zeroed.append(is_unusable)
+        return gradient.masked_fill(is_unusable, 0)
 
     def passes(self, update: np.ndarray, before: np.ndarray | torch.Tensor) -> bool:
         """Whether an update is usable; if not, the statistics are those from before again. Raises as `gradients`."""
@@ -112,9 +130,9 @@ class NonFiniteGuard:
             )
         return False
 
-    def allows_together(self, gradient: np.ndarray) -> bool:
+    def allows_together(self, gradient: np.ndarray | torch.Tensor) -> bool:
         """Whether the result of an exchange may be applied; otherwise counted."""
-        if is_usable(gradient):
+        if is_usable(gradient) if isinstance(gradient, np.ndarray) else _largest(gradient) < LARGEST:
             return True
         self.counts["not_finite"] += 1
         return False
@@ -124,6 +142,14 @@ class NonFiniteGuard:
         are_usable = all(is_usable(to_numpy(one)) for one in self._learner.local_gradients())
         statistics = to_numpy(self._learner.snapshot())
         return are_usable and (not statistics.size or is_finite(statistics))
+
+
+def _largest(gradient: torch.Tensor) -> torch.Tensor:
+    """The largest magnitude, a scalar; NaN where there is one, and 0 of a network that is local as a whole."""
+    if not len(gradient):
+        return gradient.new_zeros(())
+    lowest, highest = torch.aminmax(gradient)
+    return torch.maximum(-lowest, highest)
 
 
 def is_usable(gradient: np.ndarray) -> bool:

@@ -31,6 +31,7 @@ from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.precision import mix
 from degan.training.random_generators import exchange, generators_of, seeded
+from degan.training.transfers import copy_into
 from degan.utils import memory
 from degan.utils.seeds import libraries_aside, libraries_seeded
 
@@ -41,6 +42,7 @@ LOCAL_APPLIED = f"{APPLIED}.{LOCAL}"
 COMPARED, NAMED, UNTRAINED = 1000, 20, "model (values of"
 # The names of torch's global generators in a checkpoint: the processor's, and that of the worker's GPU.
 GENERATORS = "global", "device"
+_NOTHING = np.zeros(0, np.float32)
 
 # float32, one-dimensional, by name.
 Vectors = dict[str, np.ndarray]
@@ -99,6 +101,7 @@ class Learner:
     classes: int
     samples = 1
     has_skipped = False
+    _is_near = True
     starts_alike = True
     blueprint = b""
     own_pass: Callable[[], dict[str, float]] | None = None
@@ -140,6 +143,7 @@ class Learner:
             self._flats[AVERAGE] = Flat(average.to(device), name=AVERAGE, local=self._first.local_names)
         self._optimisers = self._make_optimisers()
         self._applied = self._local_applied = 0
+        self._views: dict[Section, np.ndarray | torch.Tensor] = {}
         self._wrappers: list[Callable[[Any], None]] = []
 
     def adapt_to(self, shard: Shard) -> None:
@@ -345,18 +349,25 @@ class Learner:
 
     def _answer(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
         """The result of `gradients`: an array and numbers from a CPU, and tensors from a GPU, which are not awaited."""
-        gradient = self._gradient[section[0] : section[1]]
         if not self._is_near:
-            return gradient, dict(losses)
-        return to_numpy(gradient), {name: float(loss) for name, loss in losses.items()}
+            return self._gradient_of(section), dict(losses)
+        return self._gradient_of(section), {name: loss.item() for name, loss in losses.items()}
+
+    def _gradient_of(self, section: Section) -> np.ndarray | torch.Tensor:
+        if section not in self._views:
+            gradient = self._gradient[section[0] : section[1]]
+            self._views[section] = to_numpy(gradient) if self._is_near else gradient
+        return self._views[section]
+
+    def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """The weights and the gradient themselves, float32 (size,) each, where they are on an accelerator."""
+        return None if self._is_near else (self._values, self._gradient)
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         """One step of the optimisers with a gradient of a section, float32 (section's size,)."""
-        mine = self._gradient[section[0] : section[1]]
-        theirs = torch.as_tensor(gradient)
         # An array from `gradients` is already this memory, even if the caller has changed its values.
-        if theirs.data_ptr() != mine.data_ptr():
-            mine.copy_(theirs)
+        if gradient is not self._gradient_of(section):
+            copy_into(self._gradient[section[0] : section[1]], torch.as_tensor(gradient))
         for name in self._networks_in(section):
             self._optimisers[name].step()
             self._step_local(name)
@@ -388,11 +399,8 @@ class Learner:
 
     def load_parameters(self, section: Section, values: np.ndarray) -> None:
         """Set the weights of a section, float32 (section's size,)."""
-        mine, theirs = self._values[section[0] : section[1]], torch.from_numpy(values)
-        if theirs.data_ptr() != mine.data_ptr():
-            mine.copy_(theirs)
+        copy_into(self._values[section[0] : section[1]], torch.from_numpy(values))
 
-    @torch.no_grad()
     def average(self, section: Section, steps: int = 1) -> None:
         """Update the moving average of the first network, if the section has that network; called after its update.
 
@@ -442,6 +450,8 @@ class Learner:
 
     def snapshot(self) -> np.ndarray | torch.Tensor:
         """All running statistics, the local ones too; from a GPU a tensor there."""
+        if self._is_near and not self._has_statistics:
+            return _NOTHING
         found = self._statistics_of(self._groups)
         return to_numpy(found) if self._is_near else found
 
@@ -455,6 +465,10 @@ class Learner:
     def _groups(self) -> list[Group]:
         flats = self._flats.values()
         return [*flats, *(flat.local for flat in flats if not flat.local.is_empty)]
+
+    @functools.cached_property
+    def _has_statistics(self) -> bool:
+        return any(group.statistics_size for group in self._groups)
 
     def _statistics_of(self, groups: Iterable[Group]) -> torch.Tensor:
         # Several calls of each step ask for them, and most networks have none.
@@ -511,7 +525,7 @@ class Learner:
         elif part:
             self._optimisers[network].write(part, values)
         else:
-            self._flats[network].values.data.copy_(values)
+            copy_into(self._flats[network].values.data, values)
 
     def _counters(self) -> Counters:
         """The step counts of the average, the optimisers and BatchNorm."""

@@ -16,6 +16,7 @@ from torch.optim.sgd import sgd
 
 from degan.settings.schema.models import Optimiser
 from degan.training.names import MOMENTS, MOMENTUM
+from degan.training.transfers import copy_into
 
 # The values that torch.optim.SGD and torch.optim.Adam take where a person gives none.
 SGD: dict[str, Any] = {"dampening": 0, "nesterov": False, "maximize": False}
@@ -59,7 +60,7 @@ class Descent:
 
     def write(self, moment: str, values: torch.Tensor) -> None:
         """The inverse of `read`."""
-        self.moments[moment].copy_(values)
+        copy_into(self.moments[moment], values)
 
     @property
     def _gradient(self) -> torch.Tensor:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
+BLOCK_VALUES = 4096
+
 
 def has_streams(device: torch.device) -> bool:
     """Whether a device copies beside its computations, from pinned memory. Apple's shares the memory of the host."""
@@ -18,6 +20,27 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     if values.device.type != "cpu" or not has_streams(device):
         return values.to(device)
     return values.pin_memory().to(device, non_blocking=True)
+
+
+def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:
+    """A copy of a float32 vector on the device; zeros are made there."""
+    if not has_any(values):
+        return torch.zeros(values.shape, device=device)
+    if device.type == "cpu" or not values.flags.writeable:
+        values = values.copy()
+    return to_device(torch.from_numpy(values), device)
+
+
+def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Set a tensor on any device, unless the source is its own memory."""
+    if source.data_ptr() != target.data_ptr():
+        # Memory that is not pinned has been read when the call returns.
+        target.copy_(source, non_blocking=has_streams(target.device))
+
+
+def has_any(values: np.ndarray) -> bool:
+    """Whether any value is not zero; mostly the first block has one."""
+    return any(values[start : start + BLOCK_VALUES].any() for start in range(0, values.size, BLOCK_VALUES))
 
 
 def to_host_later(values: torch.Tensor) -> Callable[[], np.ndarray]:

@@ -35,6 +35,7 @@ from peers.exchange.joining import Standing, with_rule, without_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
+from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, Leaving, Owner
 from peers.session.meet import Start
 from peers.session.roster import Roster
@@ -187,11 +188,12 @@ class Exchange:
 
     # --- one round ----------------------------------------------------------------------------
 
-    def exchange(self, values: np.ndarray, is_sync_point: Callable[[], bool] = lambda: False) -> np.ndarray:
+    def exchange(self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False) -> Vector:
         """One round: publish a part of the values, apply the received messages, change the values and return them.
 
         Args:
             values: float32 (size,): the gradient, or the parameters after this worker's own step. Changed in place.
+                Of a `peers.exchange.remote.Remote` the sender thread awaits the part that leaves.
             is_sync_point: asked once the bound is passed; True waits for every member to be at this very round, and
                 applies all parts at once. This changes the result; see `complete` for a checkpoint that does not.
         """
@@ -207,7 +209,7 @@ class Exchange:
         self.exchange_s += self._left_at - began - (self.roster.wait_s - waited_s)
         return values
 
-    def _offer(self, round: int, values: np.ndarray) -> None:
+    def _offer(self, round: int, values: np.ndarray | Remote) -> None:
         leaving = self._rule.offer(round, self._schedule.slice(round), values)
         extras: dict[str, float] = {}
         if self._auto is not None:
@@ -242,7 +244,7 @@ class Exchange:
         )
         return through, len(sharers)
 
-    def _collect(self, through: int, sharers: int, values: np.ndarray) -> np.ndarray:
+    def _collect(self, through: int, sharers: int, values: Vector) -> Vector:
         self.roster.check()
         items = self._inbox.take("part", through)
         for item in items:

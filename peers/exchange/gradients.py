@@ -28,13 +28,14 @@ import numpy as np
 
 from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.layout import ExchangeLayout
+from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import Leaving, Outgoing, Owner, State
 from peers.exchange.window import GradientWindow
 from peers.types import Buffer, Received, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.pool import POOL
-from peers.vectors.reduce import Reduce, add_to, norm
+from peers.vectors.reduce import Reduce, add_to, norm, plain_sum
 from peers.vectors.screen import Screen
 from peers.wire.encode import encode_vector, read_back
 from peers.wire.header import MAX_ROUND
@@ -79,7 +80,9 @@ class GradientRule:
         self._outgoing = Outgoing()
         self._lossy = ErrorFeedback(layout.codec, size)
         self._has_applied = False
-        self._buffers = buffers
+        self._buffers = buffers or BufferPool()
+        # For the sums of a `Remote`; only the pages of the parts that are due are touched.
+        self._sums = np.zeros(size, np.float32)
         self._window = GradientWindow(size, buffers)
         self._schedule = layout.schedule
         self._newest = self._applied = 0
@@ -88,17 +91,21 @@ class GradientRule:
         self._newest = self._applied = round
         self._outgoing.begin(round)
 
-    def offer(self, round: int, part: Slice, values: np.ndarray) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
         self._newest = round
+        owner = Owner.RULE if self._is_published and self._layout.codec.is_exact else Owner.POOL
+        if not isinstance(values, np.ndarray) or self._window.is_remote:
+            fetch, leaving = self._window.pass_through_remote(part, values), self._buffers.take(part.size)
+            return Leaving(round, part, leaving, {}, owner=owner, complete=lambda: np.copyto(leaving, fetch()))
         is_lent = self._lag == 0 and part.size == values.size and not self._window.is_dirty
         if is_lent:
             # All of it leaves before the others' parts enter, so it need not be copied.
             return Leaving(round, part, values, {}, owner=Owner.CALLER)
-        owner = Owner.RULE if self._is_published and self._layout.codec.is_exact else Owner.POOL
         return Leaving(round, part, self._window.pass_through(part, values), {}, owner=owner)
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """The entries of a part, with the values that the codec dropped earlier."""
+        leaving.complete()
         codec, extras = self._layout.codec, leaving.extras | extras
         write = None if codec.is_exact else self._lossy.encode
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
@@ -135,18 +142,28 @@ class GradientRule:
             return self._outgoing.newest >= min(through, self._newest)
         return not self._measures_own or self._lag is None or self._outgoing.newest >= self._newest - self._lag
 
-    def collect(self, through: int, values: np.ndarray, items: list[Received], sharers: int) -> np.ndarray:
+    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
         if self._is_published:
-            return self._collect_alike(through, values, items)
+            self._collect_alike(through, values, items)
+        else:
+            self._collect_at_once(values, items, sharers)
+        return values
+
+    def _collect_at_once(self, values: np.ndarray | Remote, items: list[Received], sharers: int) -> None:
         self._note_own()
         everyone = {item.sender for item in items}
         items = self._usable(items)
         # The mean is among the senders whose contributions are used.
         sharers = max(0, sharers - len(everyone - {item.sender for item in items}))
         whole = self._schedule.whole
-        if all(item.slice == whole for item in items) and len({item.sender for item in items}) == len(items):
-            sum_in_order(self._worker, values, items, 1 + sharers if self._is_mean else 1)
-            return values
+        are_whole = all(item.slice == whole for item in items) and len({item.sender for item in items}) == len(items)
+        divisor = 1 + sharers if self._is_mean else 1
+        if not isinstance(values, np.ndarray):
+            _sum_remote(values, items, self._worker if are_whole else 0, divisor)
+            return
+        if are_whole:
+            sum_in_order(self._worker, values, items, divisor)
+            return
 
         def work(here: slice) -> None:
             _add_within(here, values, items)
@@ -154,7 +171,6 @@ class GradientRule:
                 values[here] /= np.float32(1 + sharers)
 
         POOL.map_slices(work, values.size)
-        return values
 
     def _note_own(self) -> None:
         # The norm is measured when the part has been encoded, and noted as late as the bound allows: so the progress of
@@ -162,10 +178,22 @@ class GradientRule:
         for own in self._outgoing.take(self._newest - (self._lag or 0)).values():
             self.screen.note_own(own.slice, own.norm)
 
-    def _collect_alike(self, through: int, values: np.ndarray, items: list[Received]) -> np.ndarray:
+    def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[Received]) -> None:
         """Round by round the parts that all workers published, ourselves included, in worker order."""
         mine = self._outgoing.take(through)
-        values[:] = 0
+        if isinstance(values, np.ndarray):
+            values[:] = 0
+            self._add_rounds(values, mine, items)
+        else:
+            values.clear(self._schedule.whole)
+            self._add_rounds(self._sums, mine, items)
+            # Parts of two schedules may overlap; the second time the sums there are zeros.
+            for part in dict.fromkeys(term.slice for term in (*mine.values(), *items)):
+                values.add(part, self._sums[part.start : part.stop])
+                self._sums[part.start : part.stop] = 0
+        self._applied = max(self._applied, through)
+
+    def _add_rounds(self, values: np.ndarray, mine: dict[int, Received], items: list[Received]) -> None:
         rounds = sorted(mine.keys() | {item.round for item in items})
         self._has_applied = bool(rounds)
         for round in rounds:
@@ -180,8 +208,6 @@ class GradientRule:
                 continue
             share = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)
             POOL.map_slices(partial(_add_within, values=values, items=terms, share=share), values.size)
-        self._applied = max(self._applied, through)
-        return values
 
     def _usable(self, items: list[Received]) -> list[Received]:
         """Those of the items that the screen accepts, in the same order."""
@@ -248,6 +274,17 @@ def _add_within(here: slice, values: np.ndarray, items: list[Received], share: n
         if start < stop:
             term = item.values[start - item.slice.start : stop - item.slice.start]
             values[start:stop] += term if share is None else term * share
+
+
+def _sum_remote(own: Remote, items: list[Received], worker: int, divisor: int) -> None:
+    """own = (own + all the others) / divisor; the whole vectors of the workers before this one are summed first."""
+    if before := [item for item in items if item.sender < worker]:
+        own.add(before[0].slice, plain_sum([item.values for item in before]))
+    for item in items:
+        if item.sender >= worker:
+            own.add(item.slice, item.values)
+    if divisor > 1:
+        own.divide(divisor)
 
 
 def sum_in_order(worker: int, own: np.ndarray, items: list[Received], divisor: int) -> None:

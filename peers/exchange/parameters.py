@@ -47,7 +47,9 @@ import numpy as np
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum
 from peers.codecs.register import CODECS
+from peers.exchange import remote
 from peers.exchange.layout import ExchangeLayout
+from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import Leaving, Outgoing, Owner, State
 from peers.types import Buffer, Received, Slice
 from peers.vectors.buffers import BufferPool
@@ -116,28 +118,31 @@ class ParameterRule:
         self._newest = self._applied = round
         self._outgoing.begin(round)
 
-    def offer(self, round: int, part: Slice, values: np.ndarray) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
         self._newest = round
         if self._lag is not None:
             self._away[round] = part
-        here = values[part.start : part.stop]
-        leaving = self._buffers.take(part.size)
-        if self._reference is None:
-            leaving[:] = here
-            return Leaving(round, part, leaving, {}, self._is_flushing, self._owner)
-        is_whole = self._is_flushing or any(_overlap(part, broken) for broken in self._broken)
-        if is_whole:
+        is_whole, reference = self._is_flushing, None
+        if self._reference is not None:
+            is_whole |= any(_overlap(part, broken) for broken in self._broken)
             self._broken = {broken for broken in self._broken if not _overlap(part, broken)}
-            leaving[:] = here
-            return Leaving(round, part, leaving, {}, True, self._owner)
-        # The reference is read here and not on the sender thread: it is the main thread's.
-        reference = self._reference[part.start : part.stop]
-        base = float(checksum(as_bytes(reference)))
-        np.subtract(here, reference, out=leaving)
-        return Leaving(round, part, leaving, {"b": base}, False, self._owner)
+            reference = None if is_whole else self._reference[part.start : part.stop]
+        leaving, extras = self._buffers.take(part.size), dict[str, float]()
+        if isinstance(values, np.ndarray):
+            _fill(leaving, extras, values[part.start : part.stop], reference)
+            return Leaving(round, part, leaving, extras, is_whole, self._owner)
+
+        fetch = values.read(part)
+        if reference is not None:
+            # The reference is read here and not on the sender thread: it is the main thread's.
+            leaving[:], reference = reference, leaving
+        return Leaving(
+            round, part, leaving, extras, is_whole, self._owner, lambda: _fill(leaving, extras, fetch(), reference)
+        )
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """The entries of a part; we keep it as the others read it."""
+        leaving.complete()
         codec = CODECS["raw"] if leaving.is_whole else self._layout.codec
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
             self._layout,
@@ -169,7 +174,7 @@ class ParameterRule:
     def is_ready(self, through: int) -> bool:
         return self._outgoing.newest >= min(through, self._newest)
 
-    def collect(self, through: int, values: np.ndarray, items: list[Received], sharers: int) -> np.ndarray:
+    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
         if self._lag is None and not self._is_flushing:
             self._apply_singly(values, items, sharers)
             return values
@@ -179,7 +184,7 @@ class ParameterRule:
         self._applied = max(self._applied, through)
         return values
 
-    def _apply(self, round: int, values: np.ndarray, mine: Received | None, items: list[Received]) -> None:
+    def _apply(self, round: int, values: np.ndarray | Remote, mine: Received | None, items: list[Received]) -> None:
         self._away.pop(round, None)
         found = {item.sender: item for item in items}
         if mine is not None:
@@ -205,7 +210,6 @@ class ParameterRule:
         terms = [(one.values, one.is_whole) for one in usable]
         # Our own weights are not finite any more: take the average of the others.
         is_lost = not any(one is mine for one in usable) and not is_finite(mine.values)
-        here = values[part.start : part.stop]
         reference = None if self._reference is None else self._reference[part.start : part.stop]
         are_weights = reference is None or all(is_whole for _, is_whole in terms)
         if are_weights:
@@ -225,15 +229,17 @@ class ParameterRule:
                 self._made_whole[part] = self._newest
             if is_lost or round == self._newest or self._is_flushing and mine.is_whole:
                 # Our weights of the part are as they were published: agree to the last bit.
-                here[:] = average
+                remote.write(values, part, average)
                 self._shifts.pop(round, None)
             else:
-                self._correct(round, part, here, minus(average, mine.values), None)
+                self._correct(round, part, values, minus(average, mine.values), None)
             return
         own = mine.values - reference if mine.is_whole else mine.values
         if is_lost:
-            here[:], own = reference, np.float32(0)
-        self._correct(round, part, here, average - own, average)
+            assert reference is not None, "only differences come here"
+            remote.write(values, part, reference)
+            own = np.float32(0)
+        self._correct(round, part, values, average - own, average)
 
     def _usable(self, part: Slice, found: dict[int, Received]) -> tuple[list[Received], float]:
         """The contributions of a round that the screen accepts, in worker order; and the greatest norm."""
@@ -254,11 +260,13 @@ class ParameterRule:
         last = self._agreed[part.start : part.stop]
         return last + self._reduce([minus(term, last) for term in terms])
 
-    def _correct(self, round: int, part: Slice, here: np.ndarray, change: np.ndarray, move: np.ndarray | None) -> None:
+    def _correct(
+        self, round: int, part: Slice, values: np.ndarray | Remote, change: np.ndarray, move: np.ndarray | None
+    ) -> None:
         """Correct our weights of a part, and its reference, less their corrections since the round left.
 
         Args:
-            here: our weights of the part, changed in place.
+            values: all our weights, changed in place.
             change: the average less our own published weights; float32 (part.size,).
             move: the average of the published differences; None where the reference needs no correction.
         """
@@ -267,7 +275,7 @@ class ParameterRule:
             change -= shift[0]
             if move is not None:
                 move -= shift[1]
-        add_to(here, change)
+        remote.add(values, part, change)
         if move is not None and self._reference is not None:
             add_to(self._reference[part.start : part.stop], move)
         for later in range(round + 1, self._newest + 1):
@@ -286,7 +294,7 @@ class ParameterRule:
             if move is not None:
                 self._shifts[later][1][its] += move[mine]
 
-    def _apply_singly(self, values: np.ndarray, items: list[Received], sharers: int) -> None:
+    def _apply_singly(self, values: np.ndarray | Remote, items: list[Received], sharers: int) -> None:
         for item in items:
             mine = self._outgoing.get(item.round)
             if mine is None or mine.slice != item.slice:
@@ -295,9 +303,8 @@ class ParameterRule:
             item.norm = distance(item.values, mine.values)
             if not self.screen.usable(item.slice, [item]):
                 continue
-            here = values[item.slice.start : item.slice.stop]
             change = minus(item.values, mine.values) / np.float32(1 + max(1, sharers))
-            add_to(here, change)
+            remote.add(values, item.slice, change)
             for later in range(item.round + 1, self._newest + 1):
                 # Our later published parts lack this correction, as with a bound.
                 other = self._outgoing.get(later)
@@ -367,6 +374,15 @@ class ParameterRule:
         self.begin(round)
         self._applied = applied
         self._origin = (helper, round)
+
+
+def _fill(leaving: np.ndarray, extras: dict[str, float], weights: np.ndarray, reference: np.ndarray | None) -> None:
+    """Put the weights of a part into the array that leaves; with a reference their difference, and its checksum."""
+    if reference is None:
+        leaving[:] = weights
+        return
+    extras["b"] = float(checksum(as_bytes(reference)))
+    np.subtract(weights, reference, out=leaving)
 
 
 def _overlap(one: Slice, other: Slice) -> bool:

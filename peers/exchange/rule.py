@@ -11,13 +11,14 @@ from __future__ import annotations
 import enum
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
 
 from peers.exchange import in_flight
+from peers.exchange.remote import Remote, Vector
 from peers.types import Buffer, Received, Slice
 from peers.vectors.partition import Schedule
 from peers.vectors.screen import Screen
@@ -43,6 +44,7 @@ class Leaving:
     Attributes:
         is_whole: whether the values are weights where other rounds send differences.
         owner: the owner of the array.
+        complete: awaits the copy from a `Remote`; `values` and `extras` are right only after `encode` has called it.
     """
 
     round: int
@@ -51,6 +53,7 @@ class Leaving:
     extras: dict[str, float]
     is_whole: bool = False
     owner: Owner = Owner.POOL
+    complete: Callable[[], object] = lambda: None
 
 
 class Outgoing:
@@ -117,7 +120,7 @@ class ExchangeRule(Protocol):
     def begin(self, round: int) -> None:
         """A line of training begins, or goes on from a checkpoint, after this round."""
 
-    def offer(self, round: int, part: Slice, values: np.ndarray) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
         """Copy out the values that leave in a round; `values` is float32 (size,)."""
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
@@ -133,7 +136,7 @@ class ExchangeRule(Protocol):
     def is_ready(self, through: int) -> bool:
         """Whether all of our own rounds that applying needs have been encoded."""
 
-    def collect(self, through: int, values: np.ndarray, items: list[Received], sharers: int) -> np.ndarray:
+    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
         """Apply the received contributions.
 
         Args:

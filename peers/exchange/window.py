@@ -6,8 +6,11 @@ gradients; a running vector that is zeroed slice by slice as it leaves is the sa
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
+from peers.exchange.remote import Remote
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
 
@@ -26,7 +29,28 @@ class GradientWindow:
     def __init__(self, size: int, buffers: BufferPool | None = None):
         self._buffers = buffers or BufferPool()
         self._values = np.zeros(size, dtype=np.float32)
+        # It has the values from the first gradient on that is a `Remote`.
+        self._remote: Remote | None = None
         self.is_dirty = False
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether gradients must pass by `pass_through_remote`."""
+        return self._remote is not None
+
+    def pass_through_remote(self, part: Slice, gradient: np.ndarray | Remote) -> Callable[[], np.ndarray]:
+        """As `pass_through`, with the window in the gradient's memory; returns the function that awaits the part."""
+        if isinstance(gradient, np.ndarray):
+            assert self._remote is not None, "the first such gradient is remote"
+            gradient = self._remote.beside(gradient)
+        if part.size == gradient.size and not self.is_dirty:
+            return gradient.read(part)
+        self._remote = self._remote or gradient.beside(self._values)
+        self._remote.accumulate(gradient)
+        fetch = self._remote.read(part)
+        self._remote.clear(part)
+        self.is_dirty = True
+        return fetch
 
     def pass_through(self, part: Slice, gradient: np.ndarray) -> np.ndarray:
         """Add a gradient to the window and take out the sum of one part, in one pass over memory.
@@ -54,8 +78,8 @@ class GradientWindow:
 
     def state(self) -> np.ndarray:
         """The whole window, float32 (size,), for a checkpoint."""
-        return self._values.copy()
+        return self._values.copy() if self._remote is None else self._remote.read(Slice(0, self._remote.size))()
 
     def load_state(self, values: np.ndarray) -> None:
-        self._values[:] = values
+        self._values[:], self._remote = values, None
         self.is_dirty = bool(values.any())

@@ -36,9 +36,11 @@ from degan.runtime.rehearsal import Rehearsal, rehearse
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training.device_vector import DeviceVector
 from degan.training.learner import Learner, Vectors
 from peers.bus.door import Bus
 from peers.exchange.exchange import Exchange
+from peers.exchange.remote import Vector
 from peers.types import Cursor
 from peers.wire.layout import payloads_of
 
@@ -172,12 +174,32 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         # The running statistics are averaged at sync points alone.
         return _with_head(model, self._agree(model[: self._learner.size]))
 
+    def agree_in_place(self) -> bool:
+        if self.attack or self._is_flushing:
+            return False
+        with self.driver.exchanging():
+            self._count_exchange("parameters")
+            self._training.change_weights(lambda weights: self._exchange.exchange(weights, lambda: self._is_last_step))
+        return True
+
+    def combine_in_place(self) -> bool:
+        def combine(gradient: DeviceVector) -> None:
+            with self.driver.exchanging():
+                self._count_exchange("gradients")
+                self._combine_own(gradient)
+
+        return not self.attack and self._training.step_on_device(combine)
+
     def _begin_exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
-        """The vector that the exchange may change. Raises ValueError: it is not this step's one exchange."""
+        """The vector that the exchange may change. Raises as `_count_exchange`."""
+        self._count_exchange(kind)
+        return vector.copy() if self._training.copies else vector
+
+    def _count_exchange(self, kind: str) -> None:
+        """Raises ValueError: this is not the step's one exchange."""
         if kind != self._mode.exchange or self._has_exchanged:
             raise ValueError("a step has one combine or one agree, and the same in each step")
         self._has_exchanged = True
-        return vector.copy() if self._training.copies else vector
 
     def _combine(self, gradient: np.ndarray) -> np.ndarray:
         """The gradient of all; zeros where there is nothing left after the last step."""
@@ -186,6 +208,9 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
             return np.zeros_like(gradient) if together is None else together
         if self.attack:
             gradient[:] = self.attack(gradient)
+        return self._combine_own(gradient)
+
+    def _combine_own(self, gradient: Vector) -> Vector:
         # With `own: delayed` all replicas apply the same. So only values that all workers have may decide.
         self._training.is_fresh &= self._mode.own == "immediate"
         return self._exchange.exchange(gradient, lambda: self._is_last_step)

@@ -127,4 +127,4 @@ def test_a_step_waits_for_nothing_but_its_figures(move_away, monkeypatch, loss):
     monkeypatch.setattr(base, "to_numpy", lambda tensor: pytest.fail("a vector was copied"))
     with Waits() as waits:
         mode.step(2, lambda: next(data), is_sync_point=False)
-    assert waits.count == 0 and copies == [(3,)]
+    assert waits.count == 0 and copies == [(4,)]

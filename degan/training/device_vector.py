@@ -1,0 +1,56 @@
+"""A vector on an accelerator, as the exchange of `peers` reads and changes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+
+from degan.training.transfers import to_host_later, vector_to_device
+from peers.exchange.remote import Remote
+from peers.types import Slice
+from peers.vectors.reduce import norm
+
+
+class DeviceVector:
+    """See `peers.exchange.remote.Remote`.
+
+    Args:
+        values: float32 (size,); changed in place.
+        bound: no value is larger in magnitude. The attribute remains such a bound, so that nobody has to ask the
+            device. None where that is not wanted.
+    """
+
+    def __init__(self, values: torch.Tensor, bound: float | None = None):
+        self.values, self.size, self.bound = values, len(values), bound
+
+    def read(self, part: Slice) -> Callable[[], np.ndarray]:
+        return to_host_later(self.values[part.start : part.stop].clone())
+
+    def write(self, part: Slice, values: np.ndarray) -> None:
+        self.values[part.start : part.stop].copy_(self._arrived(values))
+
+    def add(self, part: Slice, values: np.ndarray) -> None:
+        self.values[part.start : part.stop].add_(self._arrived(values))
+
+    def _arrived(self, values: np.ndarray) -> torch.Tensor:
+        if self.bound is not None:
+            self.bound += norm(values)
+        return vector_to_device(values, self.values.device)
+
+    def clear(self, part: Slice) -> None:
+        self.values[part.start : part.stop].zero_()
+        if self.bound is not None and part.size == self.size:
+            self.bound = 0.0
+
+    def divide(self, divisor: int) -> None:
+        # CUDA would multiply by the inverse of a plain number, which rounds otherwise than a peer's CPU.
+        self.values.div_(self.values.new_full((), divisor))
+
+    def accumulate(self, other: Remote) -> None:
+        assert isinstance(other, DeviceVector), "both are in the same memory"
+        self.values.add_(other.values)
+
+    def beside(self, values: np.ndarray) -> DeviceVector:
+        return DeviceVector(vector_to_device(values, self.values.device))
