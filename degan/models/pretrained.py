@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 import safetensors.torch
@@ -104,7 +105,12 @@ def _checked(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] |
         return None
 
 
+def _on_device_of(images: torch.Tensor, values: Sequence[float]) -> torch.Tensor:
+    # A copy to an accelerator would wait for it.
+    return images.new_tensor(values) if images.is_cpu else torch.stack([images.new_full((), one) for one in values])
+
+
 def normalised(images: torch.Tensor) -> torch.Tensor:
     """Images (batch, 1 or 3, height, width) in [-1, 1] as a pretrained network takes them, with three channels."""
-    mean, std = (images.new_tensor(values).view(1, 3, 1, 1) for values in (MEAN, STD))
+    mean, std = (_on_device_of(images, values).view(1, 3, 1, 1) for values in (MEAN, STD))
     return (images + (1 - 2 * mean)) / (2 * std)

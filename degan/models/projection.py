@@ -109,7 +109,10 @@ class Projection:
     @torch.no_grad()
     def of_reals(self, images: torch.Tensor) -> torch.Tensor:
         """As a call, for pictures that come again and again."""
-        keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.cpu().numpy()]
+        if not images.is_cpu:
+            # An accelerator computes them sooner than the host could fetch and recognise the images.
+            return self(images)
+        keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.numpy()]
         if all(key in self._kept for key in keys):
             return torch.stack([self._kept[key] for key in keys])
         # The whole batch: with another size a convolution may give other bits, and a resumed run would differ.
