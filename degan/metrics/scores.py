@@ -1,0 +1,358 @@
+"""What a script hands to `degan.score`, as the statistics of `degan.metrics.rows`.
+
+The cases are sorted by patient, so that two models are paired by patient in whatever order a loader has read them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import inspect
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import numpy as np
+import torch
+import xxhash
+from torch.utils._pytree import tree_leaves, tree_map
+
+from degan.errors import UsageError
+from degan.metrics import directions, measures, paired
+from degan.metrics.custom import LONGEST_NAME
+from degan.metrics.metric import Metric
+from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, mean_of
+from degan.metrics.task_evaluator import answers_of
+from degan.storage.runs.metrics import Better, custom_name, kind_of
+from degan.training.task import is_stateful
+from degan.utils.atomic import write_whole
+
+# Of a classifier's logits and labels.
+BUILT_IN = ("accuracy", "auroc", "loss")
+
+# From outputs and targets to values by name.
+_Function = Callable[[Any, Any], Mapping[str, Any]]
+
+
+@dataclass(frozen=True)
+class _ScriptCases(Cases):
+    """Cases that degan has never read; `numbers` are their patients."""
+
+    @property
+    def patients(self) -> np.ndarray:
+        return self.numbers
+
+
+@dataclass(frozen=True)
+class Scores:
+    """One model on some cases.
+
+    Attributes:
+        statistics: by their names for `degan.storage.runs.metrics`; the first one ranks models.
+        patients: integers (n,), equal for the cases of one patient.
+        identity: a digest of the patients, else of the targets; it differs where two models had other cases.
+    """
+
+    statistics: dict[str, PerCase | WholeSet]
+    patients: np.ndarray
+    identity: str
+
+    @property
+    def rows(self) -> Rows:
+        return Rows(_ScriptCases(cast(Any, None), self.patients), dict(self.statistics))
+
+    def is_like(self, other: Scores) -> bool:
+        """Whether both are of the same cases and rank by the same metric, so that they can be compared."""
+        (name, first), (theirs, second) = (next(iter(one.statistics.items())) for one in (self, other))
+        return (self.identity, name, type(first)) == (other.identity, theirs, type(second))
+
+    @property
+    def values(self) -> dict[str, float]:
+        """By the user's names."""
+        return {kind_of(name).word: one.value for name, one in self.statistics.items()}
+
+    @property
+    def cost(self) -> float:
+        """The value that ranks, such that the lowest is the best; infinite where it is not finite."""
+        name, first = next(iter(self.statistics.items()))
+        if not math.isfinite(first.value):
+            return math.inf
+        return first.value if kind_of(name).better == "lower" else -first.value
+
+    def metrics(self, is_test: bool) -> list[Metric]:
+        """The records. Those of validation cases have their own names and rank nothing, so none passes for a test."""
+        counts = self.rows.cases.counts
+        found = []
+        for name, one in self.statistics.items():
+            kind = kind_of(name)
+            left_out = {"left_out": one.left_out} if isinstance(one, PerCase) and one.left_out else {}
+            shown = name if is_test else custom_name(f"validation {kind.word}", kind.better, ranks=False)
+            found.append(Metric(shown, one.value, 0.0, details=counts | left_out))
+        return found
+
+
+def scores_of(
+    outputs: Any,
+    targets: Any = None,
+    metrics: Any = None,
+    patients: Any = None,
+    better: Mapping[str, Better] | None = None,
+) -> Scores:
+    """The arguments are those of `degan.score`. Raises UsageError; an error of the user's function passes."""
+    stated: dict[str, Better] = {}
+    if targets is None and metrics is None:
+        if not isinstance(outputs, Mapping) or not outputs:
+            raise _refusal('expected values for each case, as {"dice": values}, or outputs, targets and metrics=')
+        columns = {name: _numbers(name, values) for name, values in outputs.items()}
+        count = _count(list(columns.values()), "one value for each case, not their mean")
+        order, codes, identity = _by_patient(patients, count, ())
+        statistics: dict[str, PerCase | WholeSet] = {
+            name: PerCase(_shaped(name, values, count)[order]) for name, values in columns.items()
+        }
+    else:
+        if targets is None or metrics is None:
+            raise _refusal('outputs need targets and metrics=, such as metrics="accuracy" or a function of the two')
+        rows = (_copied(outputs, "outputs"), _copied(targets, "targets"))
+        count = _count(tree_leaves(rows), "one row for each case")
+        order, codes, identity = _by_patient(patients, count, rows[1])
+        statistics = {}
+        for function in _functions(metrics, stated):
+            found = _measured(function, _at(rows, order), count)
+            if twice := found.keys() & statistics.keys():
+                raise _refusal(f"two metrics are named {min(twice)}; name them: metrics={{'a': f, 'b': g}}")
+            statistics |= found
+
+    return Scores(_named(statistics, stated, better), codes, identity)
+
+
+def _refusal(why: str) -> UsageError:
+    return UsageError(f"degan.score: {why}")
+
+
+# --- cases --------------------------------------------------------------------------------------------
+
+
+def _copied(value: Any, word: str) -> Any:
+    """Tensors on the CPU, or arrays, alone or in a dict or tuple. A list has one item for each case."""
+    if isinstance(value, torch.Tensor):
+        is_narrow = value.is_floating_point() and value.element_size() < 4
+        # A subclass may index slowly or not at all by rows.
+        plain = value.detach().as_subclass(torch.Tensor)
+        return plain.to("cpu", torch.float32 if is_narrow else value.dtype, copy=True)
+    if isinstance(value, Mapping):
+        return {key: _copied(one, word) for key, one in value.items()}
+    if isinstance(value, tuple):
+        return tuple(_copied(one, word) for one in value)
+    if isinstance(value, list) and any(isinstance(one, torch.Tensor | np.ndarray) and one.ndim for one in value):
+        raise _refusal(f"the {word} are a list of arrays; join batches with torch.cat, or cases with torch.stack")
+    if isinstance(value, list) and value and isinstance(value[0], torch.Tensor):
+        return _copied(torch.stack(value), word)
+    with contextlib.suppress(ValueError):
+        return np.array(value)
+    raise _refusal(f"the {word} differ in shape; pass one value for each case instead")
+
+
+def _count(arrays: list[Any], expected: str) -> int:
+    """The number of cases, which is the first dimension of all arrays."""
+    lengths = {len(one) if one.ndim else 0 for one in arrays}
+    if len(lengths) != 1 or 0 in lengths:
+        shapes = " and ".join(str(tuple(one.shape)) for one in arrays)
+        raise _refusal(f"got the shape{'s' * (len(arrays) > 1)} {shapes}; pass {expected}, of at least one case")
+    return lengths.pop()
+
+
+def _by_patient(patients: Any, count: int, targets: Any) -> tuple[np.ndarray, np.ndarray, str]:
+    """The order of the cases, their patients in that order, and `Scores.identity`."""
+    digest = xxhash.xxh3_128(str(count).encode())
+    if patients is None:
+        for one in tree_leaves(targets):
+            array = np.asarray(one)
+            digest.update((array.astype(str) if array.dtype == object else array).tobytes())
+        return np.arange(count), np.arange(count), digest.hexdigest()
+
+    try:
+        listed = patients.tolist() if hasattr(patients, "tolist") else patients
+        names = [one.item() if hasattr(one, "item") else one for one in listed]
+    except (TypeError, ValueError, RuntimeError):
+        names = []
+    if isinstance(patients, str) or len(names) != count or not all(isinstance(one, str | int | float) for one in names):
+        raise _refusal(f"patients= needs one name or number for each of the {count:,} cases")
+    if any(one == "" or isinstance(one, float) and math.isnan(one) for one in names):
+        raise _refusal("patients= has an empty name or NaN; give each case its patient")
+    texts = np.array([str(one) for one in names])
+    order = np.argsort(texts, kind="stable")
+    digest.update(texts[order].tobytes())
+    return order, np.unique(texts[order], return_inverse=True)[1], digest.hexdigest()
+
+
+def _at(rows: Any, places: np.ndarray) -> Any:
+    """A copy of these rows, which a function may change in place."""
+    return tree_map(lambda one: one[torch.from_numpy(places) if isinstance(one, torch.Tensor) else places], rows)
+
+
+# --- metrics ------------------------------------------------------------------------------------------
+
+
+def _functions(metrics: Any, stated: dict[str, Better], name: str | None = None) -> list[_Function]:
+    """Each metric as a function; `stated` gets the directions that objects of torchmetrics know."""
+    if isinstance(metrics, str):
+        if metrics not in BUILT_IN:
+            raise _refusal(f"no built-in metric {metrics!r}; use {', '.join(BUILT_IN)}, or a function")
+        stated[name or metrics] = kind_of(metrics).better
+        return [lambda outputs, targets: {name or metrics: _built_in(metrics, outputs, targets)}]
+    if name is None and isinstance(metrics, list | tuple) and metrics:
+        return [function for one in metrics for function in _functions(one, stated)]
+    if name is None and hasattr(metrics, "items") and len(metrics):
+        return [function for key, one in metrics.items() for function in _functions(one, stated, key)]
+    if not callable(metrics):
+        raise _refusal(f"metrics= has {metrics!r}; expected a function of outputs and targets, or a dict of these")
+
+    word = name or getattr(metrics, "__name__", type(metrics).__name__)
+    if isinstance(is_higher := getattr(metrics, "higher_is_better", None), bool):
+        stated[word] = "higher" if is_higher else "lower"
+    with contextlib.suppress(TypeError, ValueError):
+        if next(iter(inspect.signature(metrics).parameters), None) == "y_true":
+            raise _refusal(f"{word} takes the targets first; pass lambda outputs, targets: f(targets, outputs)")
+    call = functools.partial(_computed, copy.deepcopy(metrics).to("cpu")) if is_stateful(metrics) else metrics
+
+    def function(outputs: Any, targets: Any) -> Mapping[str, Any]:
+        result = call(outputs, targets)
+        if word == "<lambda>" and not isinstance(result, Mapping):
+            raise _refusal('the metric has no name; write metrics={"name": function}')
+        return result if isinstance(result, Mapping) else {word: result}
+
+    return [function]
+
+
+def _computed(metric: Any, outputs: Any, targets: Any) -> Any:
+    """An object of torchmetrics on these cases, and on those of no other rank."""
+    metric.reset()
+    metric.sync_on_compute = metric._to_sync = False
+    metric.update(*tree_map(torch.as_tensor, (outputs, targets)))
+    return metric.compute()
+
+
+def _built_in(name: str, outputs: Any, targets: Any) -> Any:
+    are_arrays = all(isinstance(one, torch.Tensor | np.ndarray) for one in (outputs, targets))
+    if not are_arrays or outputs.ndim != 2 or outputs.shape[1] < 2 or targets.ndim != 1:
+        raise _refusal(f"{name} needs logits (cases, classes) and labels (cases,); for other shapes pass a function")
+    logits, labels = torch.as_tensor(outputs).double(), np.asarray(targets)
+    if labels.dtype.kind not in "buif" or not np.isin(labels, np.arange(logits.shape[1])).all():
+        raise _refusal(f"{name} needs labels from 0 to {logits.shape[1] - 1}, one for each column of the outputs")
+
+    answers = answers_of(logits, labels.astype(np.int64))
+    if name == "accuracy":
+        return answers.is_right
+    return -answers.scores[np.arange(len(labels)), answers.labels] if name == "loss" else measures.auroc(answers)
+
+
+def _measured(function: _Function, rows: Any, count: int) -> dict[str, PerCase | WholeSet]:
+    def on(name: str, places: np.ndarray) -> float:
+        # A resample may lack a class. The function has worked on all cases, so any error means "undefined".
+        with warnings.catch_warnings(), np.errstate(all="ignore"), torch.no_grad(), contextlib.suppress(Exception):
+            warnings.simplefilter("ignore")
+            return mean_of(_numbers(name, function(*_at(rows, places))[name]).reshape(-1))
+        return math.nan
+
+    with torch.no_grad():
+        result = function(*_at(rows, np.arange(count)))
+    found: dict[str, PerCase | WholeSet] = {}
+    for name, value in result.items():
+        values = _numbers(name, value)
+        is_whole = values.size == 1 and (count > 1 or not values.ndim)
+        found[name] = (
+            WholeSet(values.item(), functools.partial(on, name)) if is_whole else PerCase(_shaped(name, values, count))
+        )
+    return found
+
+
+def _numbers(name: str, value: Any) -> np.ndarray:
+    """float64, of any shape."""
+    if isinstance(value, torch.Tensor):
+        return np.array(value.detach().to("cpu", torch.float64).numpy())
+    if isinstance(value, list | tuple) and value:
+        items = [_numbers(name, one) for one in value]
+        if any(one.size != 1 for one in items):
+            raise _refusal(f"{name} is a list of arrays; pass one number for each case, as torch.cat of batches gives")
+        return np.array([one.item() for one in items])
+    if (array := np.asarray(value)).dtype.kind not in "buif":
+        raise _refusal(f"{name} is a {type(value).__name__}; expected numbers")
+    return array.astype(np.float64)
+
+
+def _shaped(name: str, values: np.ndarray, count: int) -> np.ndarray:
+    if values.shape[:1] != (count,) or values.size != count:
+        raise _refusal(f"{name} has the shape {values.shape} for {count:,} cases; give one number for each case")
+    return values.reshape(count)
+
+
+def _named(
+    statistics: dict[str, PerCase | WholeSet], stated: Mapping[str, Better], better: Mapping[str, Better] | None
+) -> dict[str, PerCase | WholeSet]:
+    """With the direction of each. None is assumed."""
+    better = {} if better is None else better
+    if not statistics:
+        raise _refusal('the metrics return nothing; return numbers by name: {"dice": dice}')
+    if not isinstance(better, Mapping) or any(word not in ("lower", "higher") for word in better.values()):
+        raise _refusal(f'better= is {better!r}; write {{"{next(iter(statistics))}": "lower"}} or "higher"')
+    if unknown := [name for name in better if name not in statistics]:
+        raise _refusal(f"better= names {unknown[0]!r}, but the metrics are {list(statistics)}; use one of these")
+
+    found: dict[str, PerCase | WholeSet] = {}
+    for name, statistic in statistics.items():
+        if not isinstance(name, str) or not name.strip() or not name.isprintable() or len(name) > LONGEST_NAME:
+            raise _refusal(f"the name {name!r} is invalid; use 1 to {LONGEST_NAME} printable characters")
+        direction = better.get(name) or stated.get(name) or directions.known(name)
+        if direction is None:
+            raise _refusal(f'is {name} better when higher or lower? Add better={{"{name}": "higher"}}, or "lower"')
+        found[custom_name(name, direction, ranks=not found)] = statistic
+    return found
+
+
+# --- from one process to another ----------------------------------------------------------------------
+
+
+class _Stored(msgspec.Struct):
+    """The statistic that ranks: its value for each case, or else for each resample of an interval, by `_key`."""
+
+    name: str
+    patients: list[int]
+    identity: str
+    value: float
+    of_cases: list[float] | None = None
+    of_resamples: dict[str, float] = {}
+
+
+def write(path: Path, scores: Scores) -> None:
+    """Write what a comparison needs. No function is stored: the resamples of an interval depend on the patients alone.
+
+    Raises:
+        OSError: the file cannot be written.
+    """
+    name, first = next(iter(scores.statistics.items()))
+    stored = _Stored(name, scores.patients.tolist(), scores.identity, first.value)
+    if isinstance(first, PerCase):
+        stored.of_cases = first.values.tolist()
+    elif math.isfinite(first.value):
+        on = first.on
+        noted = WholeSet(first.value, lambda places: stored.of_resamples.setdefault(_key(places), on(places)))
+        paired.of_wholes(WholeSet(0.0, lambda places: 0.0), noted, scores.patients)
+    write_whole(path, msgspec.msgpack.encode(stored))
+
+
+def read(path: Path) -> Scores:
+    """The inverse of `write`. Raises OSError, msgspec.DecodeError."""
+    stored = msgspec.msgpack.decode(path.read_bytes(), type=_Stored)
+    first: PerCase | WholeSet = WholeSet(stored.value, lambda places: stored.of_resamples[_key(places)])
+    if stored.of_cases is not None:
+        first = PerCase(np.array(stored.of_cases))
+    return Scores({stored.name: first}, np.array(stored.patients), stored.identity)
+
+
+def _key(places: np.ndarray) -> str:
+    return xxhash.xxh3_64_hexdigest(places.astype(np.int64).tobytes())

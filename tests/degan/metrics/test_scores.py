@@ -1,0 +1,103 @@
+"""The rows of `degan.score` against scikit-learn, their way through a file, and its bad input."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from sklearn import metrics as sklearn
+
+from degan.errors import UsageError
+from degan.metrics import paired, scores
+from degan.metrics.scores import scores_of
+
+RANDOM = torch.Generator().manual_seed(0)
+LABELS = torch.tensor([0] * 30 + [1] * 8 + [2] * 22)
+LOGITS = torch.randn(60, 3, generator=RANDOM) + torch.eye(3)[LABELS]
+PATIENTS = [f"p{number}" for number in torch.randint(25, (60,), generator=RANDOM).tolist()]
+
+
+def f1(outputs, targets):
+    return sklearn.f1_score(targets, outputs.argmax(1), average="macro")
+
+
+def test_the_values_are_those_of_scikit_learn():
+    chances = LOGITS.double().softmax(1)
+    found = scores_of(LOGITS, LABELS, ["auroc", "accuracy", "loss", f1], PATIENTS)
+    assert found.values == pytest.approx(
+        {
+            "auroc": sklearn.roc_auc_score(LABELS, chances, multi_class="ovr"),
+            "accuracy": sklearn.accuracy_score(LABELS, LOGITS.argmax(1)),
+            "loss": sklearn.log_loss(LABELS, chances),
+            "f1": f1(LOGITS, LABELS),
+        }
+    )
+    assert found.cost == -found.values["auroc"]
+    assert found.metrics(is_test=True)[0].details == {"cases": 60, "patients": len(set(PATIENTS))}
+
+
+def test_an_object_of_torchmetrics_states_its_direction_and_keeps_its_state():
+    from torchmetrics.classification import MulticlassHammingDistance
+
+    metric = MulticlassHammingDistance(3, average="micro")
+    metric.update(LOGITS[:5], LABELS[:5])
+    before = metric.compute()
+    found = scores_of(LOGITS.numpy(), LABELS.numpy(), {"wrong": metric})
+    assert found.cost == pytest.approx(sklearn.zero_one_loss(LABELS, LOGITS.argmax(1))) and metric.compute() == before
+
+
+def test_nan_leaves_a_case_out_and_validation_ranks_nothing():
+    found = scores_of({"dice": [torch.tensor(0.5), float("nan"), 1]})
+    (test,), (valid,) = found.metrics(is_test=True), found.metrics(is_test=False)
+    assert (test.name, test.value, test.details["left_out"]) == ("dice↑*", 0.75, 1)
+    assert valid.name == "validation dice↑"
+
+
+def test_the_order_of_the_cases_changes_no_pair():
+    order = torch.randperm(60, generator=RANDOM)
+    ids, values = torch.arange(60), LOGITS[:, 0]
+    first = scores_of({"mae": values}, patients=ids)
+    second = scores_of({"mae": values[order]}, patients=ids[order].tolist())
+    assert first.identity == second.identity != scores_of({"mae": values}, patients=ids + 1).identity
+    assert np.array_equal(*(next(iter(one.statistics.values())).values for one in (first, second)))
+    assert scores_of(LOGITS, LABELS, "loss").identity != scores_of(LOGITS[order], LABELS[order], "loss").identity
+
+
+def test_an_interval_is_the_same_after_the_way_through_a_file(tmp_path):
+    found = [scores_of(logits, LABELS, "auroc", PATIENTS) for logits in (LOGITS, LOGITS + torch.eye(3)[LABELS])]
+    scores.write(tmp_path / "rows", found[0])
+    stored, first, second = (next(iter(one.statistics.values())) for one in (scores.read(tmp_path / "rows"), *found))
+    interval = paired.of_wholes(stored, second, found[0].patients)
+    assert interval == paired.of_wholes(first, second, found[0].patients) and interval.low > 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named", "word"),
+    [
+        ([{"dice": 0.8}], {}, "not their mean"),
+        ([{"dice": []}], {}, "at least one"),
+        ([{"dice": torch.ones(4, 2)}], {}, "(4, 2)"),
+        ([{"dice": [torch.ones(2), torch.ones(2)]}], {}, "torch.cat"),
+        ([{"dice": ["a"]}], {}, "numbers"),
+        ([{"quality": [1, 2]}], {}, "better="),
+        ([{"dice": [1, 2]}], {"better": {"iou": "higher"}}, "iou"),
+        ([{"dice": [1, 2]}], {"better": "higher"}, "better="),
+        ([{"dice": [1, 2]}], {"patients": ["a"]}, "patients="),
+        ([{"dice": [1, 2]}], {"patients": "ab"}, "patients="),
+        ([{"dice": [1, 2]}], {"patients": [1, float("nan")]}, "patients="),
+        ([LOGITS], {}, "targets"),
+        ([LOGITS, LABELS], {}, "metrics="),
+        ([LOGITS, LABELS[1:], "accuracy"], {}, "(59,)"),
+        ([list(LOGITS.split(30)), list(LABELS.split(30)), "accuracy"], {}, "torch.cat"),
+        ([LOGITS, LABELS + 1, "accuracy"], {}, "0 to 2"),
+        ([LOGITS[:, 0], LABELS, "accuracy"], {}, "logits"),
+        ([LOGITS, LABELS, "dice"], {}, "built-in"),
+        ([LOGITS, LABELS, sklearn.recall_score], {}, "targets first"),
+        ([LOGITS, LABELS, lambda outputs, targets: 1.0], {}, "no name"),
+        ([LOGITS, LABELS, [f1, f1]], {}, "two metrics"),
+    ],
+)
+def test_bad_input_is_one_line(arguments, named, word):
+    with pytest.raises(UsageError) as caught:
+        scores_of(*arguments, **named)
+    assert word in str(caught.value) and "\n" not in str(caught.value)
