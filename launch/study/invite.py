@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from pathlib import Path
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import Experiment
+from degan.settings import Experiment, code_option
 from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import initial_weights
@@ -15,6 +16,7 @@ from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
+from launch.study import study_code
 from launch.study.invitation import MOST_BYTES, Invitation, weights_sha256
 from launch.study.study_code import Code
 from launch.study.study_folder import (
@@ -45,6 +47,7 @@ def invite(
     log: Log,
     has_new_key: bool = False,
     code: str | None = None,
+    script_words: Sequence[str] = (),
 ) -> int:
     """Write the invitation of a site.
 
@@ -56,18 +59,19 @@ def invite(
         is_withdrawn: lock the seat instead.
         has_new_key: renew the run key as well, which voids all earlier invitations.
         code: the study's custom code; None for that of the earlier invitations, if any.
+        script_words: the arguments of a script that `code` names.
 
     Raises:
         UsageError: there is no such seat, or the study has no secrets yet.
     """
     if is_withdrawn:
         if code is not None:
-            raise UsageError("--code: --withdraw writes no invitation; leave it out")
+            raise UsageError(f"{code_option.words(code)[0]}: --withdraw writes no invitation; leave it out")
         return withdraw(file, site, study, log, has_new_key)
     if not 1 <= days <= DAYS:
         raise UsageError(f"--days {days}: expected 1 to {DAYS}")
     folder = folder_of(file, study)
-    custom = Code.of(code) if code else inputs_of(folder, file).code
+    custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     weights = _weights_to_send(experiment.init_from) if experiment.init_from else ""
     worker = _seat(experiment, site)
@@ -99,7 +103,8 @@ def invite(
         weights_sha256=weights,
     )
     if len(invitation.text()) > MOST_BYTES // 2:
-        raise UsageError("--code: too large for an invitation; keep data and weights out of the Python files")
+        option = custom.option if custom else "--code"
+        raise UsageError(f"{option}: too large for an invitation; keep data and weights out of the Python files")
     path = Path(out or f"{site}.invite")
     try:
         write_whole(path, invitation.text(), mode=PRIVATE, may_replace=False)
@@ -118,6 +123,9 @@ def invite(
     log.log(f"{path} lets {site} in until {authority.until:%Y-%m-%d}. It is a secret: send it over a secure channel.")
     if custom is not None:
         log.log(f"it holds the code {custom.described()}, which the site sees before it runs")
+    if custom is not None and custom.is_script:
+        log.log(f"every site runs: {study_code.command_of(custom, experiment.script.arguments)}")
+        _warn_of_packages(code, log)
     if experiment.init_from:
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: python -m launch join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
@@ -149,6 +157,14 @@ def withdraw(file: str, site: str, study: str | None, log: Log, has_new_key: boo
         log.log(f"{site} is out; the others continue without it")
         log.log("it keeps the run key, which opens whatever the relay's owner shows it; --new-key renews that")
     return 0
+
+
+def _warn_of_packages(code: str | None, log: Log) -> None:
+    if code and (names := code_option.packages_beside(code_option.parted(code)[0])):
+        log.warn(
+            f"warning: the script imports {', '.join(names)} from a folder, which is neither in the invitation nor in "
+            "its digest; each site must install it"
+        )
 
 
 def _weights_to_send(init_from: str) -> str:

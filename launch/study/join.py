@@ -51,6 +51,7 @@ def run(
     is_check: bool = False,
     init_from: str | None = None,
     labels: Sequence[str] = (),
+    script_words: Sequence[str] = (),
 ) -> int:
     """Take the seat of an invitation; returns the exit code of the worker.
 
@@ -62,6 +63,7 @@ def run(
         is_check: only check that the site could take part.
         init_from: the study's initial weights, where it has some.
         labels: the site's names of classes, as `SPELLING=CLASS`.
+        script_words: this site's arguments of the study's script, which follow the study's own.
 
     Raises:
         UsageError: the invitation or a setting cannot be used, or the site has not named the study's code.
@@ -111,14 +113,16 @@ def run(
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
+        if experiment.is_script and invited.code is not None:
+            _describe_script(invited.code, experiment, script_words, log)
         words = [str(invited.worker), "--config", str(settings), "--out", str(folder)]
         words += [word for one in mine for word in ("--set", one)]
-        words += ["--code", of_workers] if (of_workers := code_option.for_workers(code, experiment)) else []
+        words += code_option.words(code_option.for_workers(code, experiment))
         command = [sys.executable, "-m", "degan.worker", *words]
+        own_words = ["--", *script_words] if script_words else []
         if is_check:
-            return check.run(
-                experiment, invited.worker, changed, unread, lambda: _wait([*command, "--dry-run"], invited.until), log
-            )
+            dry = [*command, "--dry-run", *own_words]
+            return check.run(experiment, invited.worker, changed, unread, lambda: _wait(dry, invited.until), log)
         if unread:
             raise UsageError(unread)
 
@@ -126,7 +130,10 @@ def run(
             log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
         _keep_seat(folder, invited, code)
         code_of_worker = _wait(
-            [*command, "--resume", "latest"], invited.until, changed, tend=lambda: _restore(Path(secrets), files)
+            [*command, "--resume", "latest", *own_words],
+            invited.until,
+            changed,
+            tend=lambda: _restore(Path(secrets), files),
         )
         if code_of_worker == 0 and (folder / FILE).exists():
             pages.report(folder, log)
@@ -145,6 +152,8 @@ def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[
     Raises:
         UsageError: the site has named other code than the study's.
     """
+    if code_option.is_script(given) and not (invited.code and invited.code.is_script):
+        raise UsageError("--script: this study has no script; leave it out")
     if invited.code is None:
         return given, ""
     prefix = f"{invited.study}-code"
@@ -156,8 +165,15 @@ def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[
     study_code.show(invited.code, log)
     return code, (
         "the study has custom code, which would run with your rights and has not run; read it above, and if you "
-        f"agree, add --code {shlex.quote(code_option.parted(code)[0])}"
+        f"agree, add {invited.code.option} {shlex.quote(code_option.parted(code)[0])}"
     )
+
+
+def _describe_script(code: study_code.Code, experiment: Experiment, own_words: Sequence[str], log: Log) -> None:
+    command = study_code.command_of(code, [*experiment.script.arguments, *own_words])
+    log.log(f"This site runs {command}, for {experiment.run.steps:,} passes. The list covers only what degan sends.")
+    if experiment.run.has_verdict:
+        log.log("For its verdict the script then runs again without peers, which takes about as long again.")
 
 
 def _weights(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:

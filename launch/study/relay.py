@@ -8,9 +8,11 @@ import os
 import re
 import socket
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
+from degan.settings import code_option
 from degan.utils.logs import Log
 from launch import processes
 from launch.hosts import nodes
@@ -33,7 +35,13 @@ MEMORY_SHARE = 0.5
 
 
 def relay(
-    file: str, out: str | None, memory: str | None, log: Log, port: int | None = None, code: str | None = None
+    file: str,
+    out: str | None,
+    memory: str | None,
+    log: Log,
+    port: int | None = None,
+    code: str | None = None,
+    script_words: Sequence[str] = (),
 ) -> int:
     """Start the relay of a study, or of a folder that was copied; its secrets are made at the first start.
 
@@ -43,6 +51,7 @@ def relay(
         memory: Redis' limit, as `2gb`; None for half of this machine's memory.
         port: on which it listens, where a router forwards the public one; None for that of `peers.relay`.
         code: the study's custom code, where the experiment cannot be read without it.
+        script_words: the arguments of its script; none for those of the earlier invitations.
 
     Raises:
         UsageError: the experiment has no relay, or the Redis cannot be started.
@@ -53,12 +62,15 @@ def relay(
         raise UsageError(f"--port {port}: expected 1 to 65535")
     if (Path(file) / nodes.CONF).is_file():
         if code is not None:
-            raise UsageError("--code: a copied folder `relay` needs no code; leave it out")
+            raise UsageError(f"{code_option.words(code)[0]}: a copied folder `relay` needs no code; leave it out")
         return _serve(Path(file), memory, port, log)
     if (Path(file) / RELAY / nodes.CONF).is_file():
         raise UsageError(f"{file} is the folder of a study; name the study's file, or {Path(file) / RELAY}")
     folder = folder_of(file, out)
-    custom = Code.of(code) if code else inputs_of(folder, file).code
+    custom = inputs_of(folder, file).code
+    if code:
+        earlier = custom.arguments if custom and code_option.is_script(code) else ()
+        custom = Code.of(code, script_words or earlier)
     experiment = load(file, custom)
     if not (folder / RELAY / nodes.CONF).is_file():
         make(experiment, folder, datetime.datetime.now(datetime.timezone.utc))

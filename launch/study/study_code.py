@@ -1,11 +1,14 @@
 """The custom code of a study: the leader puts it into each invitation, and a site reads it before it runs.
 
-Nothing here imports or executes the code. A site runs it only after it has named a copy with `--code`.
+Nothing here imports or executes the code. A site runs it only after it has named a copy with `--code`, or
+with `--script` where it is a training script.
 """
 
 from __future__ import annotations
 
 import hashlib
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -19,23 +22,36 @@ from degan.utils.logs import Log
 MOST_LINES = 400
 
 
-class Code(msgspec.Struct, frozen=True):
-    """A file of `--code`, and the files beside it that it imports.
+class Code(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A file of `--code` or `--script`, and the files beside it that it imports.
 
     Attributes:
         files: their content by name, the main file first.
-        names: the list after the file's name, as in `:generator=G`; mostly empty.
+        names: the list after the file's name, as in `:generator=G`, or the mark of a script; mostly empty.
+        arguments: of a script, as the organiser has given them after `--`.
     """
 
     files: dict[str, bytes]
     names: str = ""
+    arguments: tuple[str, ...] = ()
 
     @staticmethod
-    def of(given: str) -> Code:
+    def of(given: str, arguments: Sequence[str] = ()) -> Code:
         """Read the files of a `--code`. Raises UsageError."""
         file = code_option.parted(given)[0]
+        if code_option.is_script(given) and not Path(file).is_file():
+            raise UsageError(f"--script {file}: no such file")
         files = {name: Path(file).with_name(name).read_bytes() for name in code_option.files_of(file)}
-        return Code(files, given[len(file) :])
+        return Code(files, given[len(file) :], tuple(arguments))
+
+    @property
+    def is_script(self) -> bool:
+        return code_option.is_script(self.names)
+
+    @property
+    def option(self) -> str:
+        """By which a site names its copy."""
+        return "--script" if self.is_script else "--code"
 
     @property
     def digests(self) -> dict[str, str]:
@@ -78,8 +94,8 @@ def verified(code: Code, given: str, prefix: str) -> str:
     if _contents(found, is_loose=True) == _contents(code, is_loose=True):
         return code.unpack(Path(), prefix)
     raise UsageError(
-        f"--code {file} is not the study's code, and was not run: it has {found.described()}, and the invitation "
-        f"{code.described()}; without --code this command shows and saves the study's"
+        f"{code.option} {file} is not the study's code, and was not run: it has {found.described()}, and the "
+        f"invitation {code.described()}; without {code.option} this command shows and saves the study's"
     )
 
 
@@ -98,6 +114,11 @@ def show(code: Code, log: Log) -> None:
         shown = [f"{number:4}  {_visible(line)}" for number, line in enumerate(lines[:MOST_LINES], 1)]
         rest = [f"      and {len(lines) - MOST_LINES:,} more lines"] if len(lines) > MOST_LINES else []
         log.show("\n".join([f"--- {name} (sha256 {digest})", *shown, *rest]))
+
+
+def command_of(code: Code, arguments: Sequence[str]) -> str:
+    """A script with its arguments, for the site to read."""
+    return _visible(shlex.join([next(iter(code.files)), *arguments]))
 
 
 def _visible(line: str) -> str:

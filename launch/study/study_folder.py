@@ -30,7 +30,7 @@ import redis
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import Experiment
+from degan.settings import Experiment, script
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, user_of
@@ -107,7 +107,9 @@ def store_inputs(folder: Path, name: str, code: Code | None, weights: str | None
     before = by_name.get(name)
     known = before or _newest_inputs(folder)
     inputs = Inputs(code, known.weights if weights is None else weights)
-    if before is not None and before.code not in (None, code):
+    # The first invitation may add the arguments of a script that the relay was started with.
+    is_completed = before and before.code and code and before.code.files == code.files and code.is_script
+    if before is not None and before.code not in (None, code) and (not is_completed or (folder / WEIGHTS).exists()):
         log.log("the code has changed: sites with different code refuse each other, so invite all sites again")
     if before is not None and (folder / WEIGHTS).exists() and before.weights != inputs.weights:
         log.log("the initial weights have changed: sites with different ones refuse each other, so invite all again")
@@ -143,7 +145,11 @@ def as_leader(file: str) -> Experiment | None:
 def load(file: str, code: Code | None) -> Experiment:
     """The experiment of a study; its code is read, and not run. Raises UsageError: it has no relay with TLS."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
-        experiment = degan.settings.load(file, code=code.unpack(Path(temporary), "code") if code else None)
+        overrides = [script.arguments_override(code.arguments)] if code and code.arguments else []
+        experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
+    script.check_steps(experiment)
+    if experiment.is_script and not (code and code.is_script):
+        raise UsageError("classifier.name: script trains by your own script; give its file with --script FILE")
     fix = "write peers: {relay: rediss://host:6379, seats: 12}"
     if isinstance(experiment.peers, int) or len({node.place for node in nodes.nodes_of(experiment)}) > 1:
         raise UsageError(
