@@ -1,6 +1,6 @@
 """One task of a batch job whose nodes share a file system: a Redis on this node, and the worker of this task.
 
-    python -m launch.batch RUN [--code FILE]      as many times as the run has workers, by srun, for example
+    python -m launch.batch RUN [--code FILE | --script FILE]      once for each worker, by srun, for example
 
 Each task starts a Redis on a free port, whose files are on the node itself, and writes the address into RUN/nodes. When
 all are there, it knows the settings with all addresses, and runs its worker. The exit code is that of the worker, or 75
@@ -38,6 +38,8 @@ MEET_S, PART_S, POLL_S = 600.0, 120.0, 0.2
 # All tasks get these, so they mean the end of all workers, after the same step. Slurm sends them to this process alone
 # where it tracks processes by cgroups; elsewhere to the worker, too, which would leave at a step of its own.
 TOGETHER = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
+# A script would take the job's other tasks for its own ranks. Lightning leaves a job of this name alone.
+ONE_TASK = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
 
 
 def main(argv: list[str]) -> int:
@@ -63,7 +65,7 @@ def _run(run: Path, words: list[str]) -> int:
         urls = _meet(meeting, number, settings.workers, f"redis://:{password}@{socket.gethostname()}:{port}")
         mine = degan.settings.changed(settings, peers=urls)
         write_whole(home / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
-        code = _work(number, home / SETTINGS, run, words)
+        code = _work(number, home / SETTINGS, run, words, ONE_TASK if settings.is_script else {})
         # The others may still read from this node's Redis.
         (meeting / f"{number}.ended").touch()
         _await([meeting / f"{other}.ended" for other in range(settings.workers)], PART_S)
@@ -108,7 +110,7 @@ def _await(files: list[Path], timeout_s: float) -> list[Path]:
     return []
 
 
-def _work(number: int, settings: Path, run: Path, words: list[str]) -> int:
+def _work(number: int, settings: Path, run: Path, words: list[str], variables: dict[str, str]) -> int:
     resume = ["--resume", "latest"] if any((run / f"w{number}" / "checkpoints").glob("[0-9]*")) else []
     files = ["--config", str(settings), "--out", str(run)]
     command = [sys.executable, "-m", "degan.worker", str(number), *files, *words, *resume]
@@ -116,7 +118,7 @@ def _work(number: int, settings: Path, run: Path, words: list[str]) -> int:
     for one in TOGETHER:
         signal.signal(one, lambda number, frame: asked.append(number))
     command = processes.ignoring([signal.SIGUSR1, signal.SIGTERM], command)
-    process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ)
+    process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ | variables)
     while process.poll() is None:
         if asked:
             asked.clear()

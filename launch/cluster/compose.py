@@ -94,6 +94,7 @@ def files(
         user=user,
         files=for_workers,
         words=user_code.words("/run/secrets"),
+        is_script=experiment.is_script,
         mounts=mounts,
         gpus=gpus,
     )

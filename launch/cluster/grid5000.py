@@ -15,6 +15,7 @@ from pathlib import Path
 
 import degan.settings
 from degan.errors import UsageError
+from degan.settings import code_option, script
 from launch.cluster import manifests
 from launch.local.plan import experiment_of
 
@@ -41,8 +42,9 @@ def run(
     Raises:
         UsageError: a value is none, or the file is there already.
     """
-    file = degan.settings.chosen_file(file, os.environ)
+    file = degan.settings.file_for(file, os.environ, code)
     experiment = experiment_of(file, workers, overrides, code)
+    script.check_steps(experiment)
     if not re.fullmatch(r"[a-z0-9-]+", cluster):
         raise UsageError(f"--cluster {cluster}: expected the name of a cluster, such as paravance")
     clock = re.fullmatch(r"(\d{1,3}):([0-5]\d):([0-5]\d)", walltime)
@@ -52,8 +54,8 @@ def run(
         raise UsageError(f"--network {network}: expected DELAY,RATE, such as 10ms,100mbit")
     target = Path(out or f"{experiment.name}-grid5000.py")
     words = [part for setting in overrides for part in ("--set", setting)]
-    words += ["--code", code] if code is not None else []
-    manifests.write_new(target, program(experiment, [file, *words], cluster, walltime, network))
+    words += code_option.words(code)
+    manifests.write_new(target, program(experiment, [*([file] if file else []), *words], cluster, walltime, network))
     print(f"python {shlex.quote(str(target))}")
     return 0
 

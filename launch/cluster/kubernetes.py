@@ -86,6 +86,7 @@ def text_of(
         password=password,
         files={SETTINGS: degan.settings.dump(settings), **user_code.files},
         words=user_code.words("/etc/degan"),
+        is_script=experiment.is_script,
         mounts=claims,
         claims=list(dict.fromkeys(claims.values())),
         gpus=gpus,

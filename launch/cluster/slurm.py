@@ -71,12 +71,12 @@ def run(
     options = processes.words_of("--sbatch", sbatch)
     if strange := [option for option in options if not option.startswith("-")]:
         raise UsageError(f"--sbatch: {strange[0]!r} is not an option; write --partition=gpu, with an equals sign")
+    own = code_option.parcel(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
     settings = degan.settings.changed(experiment, peers=experiment.workers)
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
-    own = code_option.parcel(code, experiment)
     for name, content in own.files.items():
         (folder / name).write_text(content, encoding="utf-8")
     text = script_of(experiment, folder, options, own.words(str(folder)))

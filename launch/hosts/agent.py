@@ -6,6 +6,7 @@ All that it starts goes on without it, and its successor finds everything in the
       experiment.yaml         the settings, with the passwords of all nodes
       redis/                  redis.conf, its log, and `pid`
       run/                    the run folder
+      files/w0/               the working folder of worker 0's script
       w0.txt, w0.exit         the words of worker 0 outside of its log, and its exit code
       w0.session              the process that it was started by
 """
@@ -40,6 +41,7 @@ from launch.hosts.reach import reach
 from launch.local import servers
 
 HOME = Path("~/.degan")
+FILES = "files"
 START_S = 20.0
 # The bytes of an answer; the rest comes with the next one.
 MOST_BYTES = 4_000_000
@@ -112,16 +114,20 @@ def start_redis(folder: str, program: str, password: str, port: int = 0) -> dict
         time.sleep(processes.POLL_S)
 
 
-def start_worker(folder: str, number: int, files: dict[str, str], words: list[str]) -> dict[str, Any]:
-    """Write the files of the run, and start a worker in its folder."""
+def start_worker(
+    folder: str, number: int, files: dict[str, str], words: list[str], is_script: bool = False
+) -> dict[str, Any]:
+    """Write the files of the run, and start a worker in its folder; that of a script in a folder of its own."""
     home = Path(folder)
     for name, text in files.items():
         write_whole(home / Path(name).name, text, mode=PRIVATE)
     (home / f"w{number}.exit").unlink(missing_ok=True)
     command = ["sh", "-c", KEEP_CODE, "sh", str(home / f"w{number}.exit"), sys.executable, "-m", "degan.worker"]
+    work = home / FILES / f"w{number}" if is_script else home
+    work.mkdir(parents=True, exist_ok=True)
     with open(home / f"w{number}.txt", "wb") as output:
         command += [str(number), "--config", str(home / SETTINGS), *words]
-        _detached(command, output, home / f"w{number}.session")
+        _detached(command, output, home / f"w{number}.session", work)
     return {}
 
 
@@ -168,7 +174,10 @@ def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:
 
 
 def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
-    """Kill all that still runs of a run; where the run is done, remove its folder but for the `kept` files of `run`."""
+    """Kill all that still runs of a run; where the run is done, remove its folder.
+
+    The `kept` files of `run` stay, and so do the results that no launcher copies; the answer names these as `left`.
+    """
     home = Path(folder)
     held, deadline = [home / "redis" / "pid", *home.glob("w*.session")], time.monotonic() + processes.KILLED_S
     killed: set[int] = set()
@@ -183,12 +192,22 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
             # The system keeps a child of this agent until its end has been seen.
             os.waitpid(pid, os.WNOHANG)
     if is_done and home.parent == HOME.expanduser():
-        _remove(home, {home / "run" / name for name in kept})
+        left = _results_in(home)
+        _remove(home, {*(home / "run" / name for name in kept), *left.values()})
         packages = Path(__file__).resolve().parents[2]
         if packages.parent == home.parent and not any(home.parent.glob(f"*/{SETTINGS}")):
             # They came by --sync, and no other run needs them.
             shutil.rmtree(packages, ignore_errors=True)
+        if left:
+            return {"left": {what: str(place) for what, place in left.items()}}
     return {}
+
+
+def _results_in(home: Path) -> dict[str, Path]:
+    """The folders with results that never leave this host, by what they hold."""
+    found = {"the script's own files": home / FILES} if any(home.glob(f"{FILES}/w*/*")) else {}
+    # A personal model is loaded through its run folder.
+    return found | ({"the personal models": home / "run"} if any(home.glob("run/w*/personal")) else {})
 
 
 def _remove(path: Path, kept: set[Path]) -> None:
@@ -210,13 +229,14 @@ ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
 }
 
 
-def _detached(command: list[str], output: IO[bytes], held: Path) -> processes.Child:
-    """Start a process that goes on when this one ends, in the folder of the file `held`, which it holds."""
+def _detached(command: list[str], output: IO[bytes], held: Path, folder: Path | None = None) -> processes.Child:
+    """Start a process that goes on when this one ends, and holds the file `held`; by default in that file's folder."""
+    folder = folder or held.parent
     file = hold(held)
     if file is None:
         raise UsageError(f"process {holder(held)} still runs in {held.parent}")
     with file:
-        process = processes.start(command, output, bond=processes.Bond.FREE, passed=[file.fileno()], folder=held.parent)
+        process = processes.start(command, output, bond=processes.Bond.FREE, passed=[file.fileno()], folder=folder)
         hand_over(file, process.pid)
     return process
 

@@ -33,6 +33,7 @@ from degan.storage.runs.folder import (
     SETTINGS,
     SHARDS,
     STATS,
+    WITHOUT_PEERS,
     Run,
     check_is_one,
     read_run,
@@ -239,7 +240,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
         # The process of the `pid` file runs on another folder.
-        if path.name not in ("pid", CHECKPOINTS) and (has_checkpoints or path.name not in OWN):
+        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (has_checkpoints or path.name not in OWN):
             _copy(path, target / path.name)
     _end_with_a_line(target / STATS)
     if not has_checkpoints or not (home / CHECKPOINTS).is_dir():

@@ -11,7 +11,7 @@ from degan.errors import UsageError
 from degan.settings import parse
 from degan.storage.runs import identities
 from degan.storage.runs.audit_log import Record
-from degan.storage.runs.folder import SENT, SETTINGS
+from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
 from degan.storage.runs.model_names import OWN
 from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 
@@ -19,7 +19,7 @@ from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     """The files and folders that are sent, and the real images that stay; all relative to `folder`.
 
-    A worker's lone and personal models, and its keys, always stay.
+    A worker's lone and personal models, the files of the script that has trained them, and its keys always stay.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
@@ -30,7 +30,7 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
         if Path(home) == folder:
             inner[:] = [name for name in inner if name != identities.FOLDER]
         if Path(home).parent == folder:
-            inner[:] = [name for name in inner if name not in OWN]
+            inner[:] = [name for name in inner if name not in (*OWN, WITHOUT_PEERS)]
         sent.append(Path(home).relative_to(folder))
         for name in sorted(Path(home, name).relative_to(folder) for name in names):
             (kept if keeps_images and kind_of_file(name) == "real_images" else sent).append(name)

@@ -4,8 +4,8 @@
     -> the settings with all URLs, and the workers -> watch -> copy the run folders and join them
 
 What always holds: however it ends, no Redis and no worker of the run is left on a host that can be reached. The folder
-on a host is removed when the whole run was copied, except for real images that were not; a run that was stopped keeps
-it, and resumes there.
+on a host is removed when the whole run was copied, except for what was not: real images, personal models and a
+script's own files. A run that was stopped keeps it, and resumes there.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 import degan.settings
 from degan.errors import UsageError, without_passwords
 from degan.reports.text import octets
-from degan.settings import code_option
+from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice, lock
 from degan.storage.runs.folder import METRICS, STATS
@@ -123,6 +123,7 @@ def make(
 ) -> HostsPlan:
     """Check a run; no host is asked. Raises UsageError."""
     experiment = experiment_of(file, len(hosts), overrides, code)
+    script.check_steps(experiment)
     folder = run_folder(out, experiment.name)
     if not resume:
         check_new(folder, "--resume")
@@ -130,8 +131,7 @@ def make(
         if not (folder / places.FILE).exists():
             raise UsageError(f"{folder} holds no stopped run of hosts (no {places.FILE}); leave out --resume")
         check_agreement(degan.settings.load(folder / SETTINGS), experiment, folder)
-    more = () if code is None else ("--code", code)
-    return HostsPlan(experiment, folder, hosts, resume, code, (*options, *more))
+    return HostsPlan(experiment, folder, hosts, resume, code, (*options, *code_option.words(code)))
 
 
 def run(plan: HostsPlan, log: Output) -> int:
@@ -162,7 +162,7 @@ def run(plan: HostsPlan, log: Output) -> int:
             log.error(f"{interrupts.name}; no worker was started")
             return interrupts.exit_code
         finally:
-            on_all(hosts, partial(_end, folders=folders, is_done=is_done))
+            on_all(hosts, partial(_end, folders=folders, is_done=is_done, log=log))
             if is_new:
                 shutil.rmtree(plan.out, ignore_errors=True)
 
@@ -174,7 +174,8 @@ def _watch(plan: HostsPlan, workers: Sequence[HostWorker], interrupts: Interrupt
     try:
         board = Board(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
         with table.display(board, log, plan.limits.plain_every_s) as display:
-            return Supervisor(fleet, None, interrupts, log, plan.limits, display.update).run(), board
+            goes_on = plan.experiment.is_script
+            return Supervisor(fleet, None, interrupts, log, plan.limits, display.update, goes_on).run(), board
     finally:
         fleet.close()
 
@@ -200,11 +201,13 @@ def _conclude(
     return is_done
 
 
-def _end(host: Host, folders: Mapping[str, str], is_done: bool) -> None:
+def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> None:
     if host.target in folders:
         with contextlib.suppress(LostError, UsageError):
             kept = {"kept": host.kept_images} if host.kept_images else {}
-            host.ask("end", folder=folders[host.target], is_done=is_done, **kept)
+            answer = host.ask("end", folder=folders[host.target], is_done=is_done, **kept)
+            for what, place in answer.get("left", {}).items():
+                log.log(f"{what} stay on {host.target}, in {place}")
     host.close()
 
 
@@ -274,13 +277,15 @@ def _start(
         for path in plan.out.glob(name):
             path.unlink()
     own = code_option.parcel(plan.code, plan.experiment)
-    files, words = {SETTINGS: settings, **own.files}, own.words()
+    files = {SETTINGS: settings, **own.files}
     workers = []
     for number, host in enumerate(plan.hosts):
         there = folders[host.target]
+        words = own.words(there if plan.experiment.is_script else "")
         mine = ["--out", f"{there}/run", *words, *(["--resume", "latest"] if plan.resume else [])]
         (plan.out / f"w{number}").mkdir(exist_ok=True)
-        host.ask("start_worker", folder=there, number=number, files=files, words=mine)
+        more = {"is_script": True} if plan.experiment.is_script else {}
+        host.ask("start_worker", folder=there, number=number, files=files, words=mine, **more)
         by_hand = ["--config", f"{there}/{SETTINGS}", "--out", f"{there}/run", *words]
         workers.append(HostWorker(number, host, there, plan.out / f"w{number}", by_hand))
     return workers

@@ -128,7 +128,7 @@ def make(
     Raises:
         UsageError: a setting or a value does not fit, or the folder has another sweep.
     """
-    file = degan.settings.chosen_file(file, os.environ)
+    file = degan.settings.file_for(file, os.environ, code)
     if at_once < 1:
         raise UsageError(f"--at-once {at_once}: expected a number of runs, 1 or more")
     if not grids:
@@ -236,7 +236,7 @@ def _start(sweep: Sweep, cell: Cell) -> _Run:
     way = sweep.way
     resume = way.resume if (folder / way.mark).exists() else ()
     output = sweep.out / f"{cell.name}.log"
-    code = ["--code", sweep.code] if sweep.code is not None else []
+    code = code_option.words(sweep.code)
     words = [str(sweep.out / SETTINGS), "--out", str(folder), *overrides, *code, *way.options, *resume]
     with open(output, "wb") as file:
         process = processes.start([*sweep.commands.launch, way.command, *words], file)
