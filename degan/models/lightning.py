@@ -1,5 +1,7 @@
 """A module in Lightning's manner as a task, without a `Trainer`; degan does not import Lightning.
 
+Frozen: it serves the code that uses it, and gets no new features. `degan.lightning_callback` runs a real Trainer.
+
 | method | becomes |
 | --- | --- |
 | `training_step` | the loss; None skips the batch |

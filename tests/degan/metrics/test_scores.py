@@ -36,6 +36,7 @@ def test_the_values_are_those_of_scikit_learn():
     assert found.metrics(is_test=True)[0].details == {"cases": 60, "patients": len(set(PATIENTS))}
 
 
+@pytest.mark.slow
 def test_an_object_of_torchmetrics_states_its_direction_and_keeps_its_state():
     from torchmetrics.classification import MulticlassHammingDistance
 

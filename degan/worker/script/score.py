@@ -1,0 +1,47 @@
+"""`degan.score`: a script's evidence, as validation inside its loop and as the test after it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from degan.metrics.scores import scores_of
+from degan.storage.runs.metrics import Better
+from degan.worker.script import rounds
+
+
+def score(
+    outputs: Any,
+    targets: Any = None,
+    metrics: Any = None,
+    *,
+    patients: Any = None,
+    better: Mapping[str, Better] | None = None,
+) -> dict[str, float]:
+    """Record how good the model is now: inside the loop as validation, after it as the test. Pass all cases at once.
+
+        degan.score(logits, labels, metrics="auroc", patients=ids)
+        degan.score({"dice": dice_of_each_scan}, patients=ids)
+
+    The first metric ranks models, and decides the verdict. Nothing is recorded before the loop, at other ranks than 0,
+    or in a plain `python train.py`.
+
+    Args:
+        outputs: the model's, with a row for each case. Without `targets`: by metric, a value for each case, of which
+            NaN leaves the case out.
+        targets: with a row for each case.
+        metrics: "accuracy", "auroc" or "loss" of logits; a function of outputs and targets; an object of torchmetrics;
+            or a list or dict of these. A function returns a number, a value for each case, or a dict of such.
+        patients: the name or number of each case's patient; without them each case is its own.
+        better: "higher" or "lower" by metric, for names that degan does not know.
+
+    Returns:
+        The value of each metric.
+
+    Raises:
+        UsageError: an argument cannot be used, or the same model is scored twice.
+    """
+    scores = scores_of(outputs, targets, metrics, patients, better)
+    if (loop := rounds.current()) is not None:
+        loop.take(scores)
+    return scores.values

@@ -1,0 +1,217 @@
+"""The verdict and the personal model of a script, from running it again without peers.
+
+Each such run works in `wN/without-peers/NAME/files`, and leaves its output in `wN/without-peers/NAME.txt`.
+`degan.worker.script.without_peers` is its loop, and `degan.worker.script.own_files` protects the first run's files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import shutil
+import signal
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import safetensors.torch
+import torch
+
+from degan.errors import UsageError
+from degan.metrics import comparison
+from degan.metrics import scores as stored
+from degan.metrics.scores import Scores
+from degan.runtime import baseline, personal
+from degan.settings import code_option
+from degan.storage.artifacts import own_models
+from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
+from degan.storage.runs import verdict as record
+from degan.storage.runs.folder import WITHOUT_PEERS
+from degan.storage.runs.lines import read_lines
+from degan.storage.runs.records import number
+from degan.storage.runs.verdict import ALONE, Personal, Verdict
+from degan.utils.logs import EVENTS
+from degan.worker import verdict as of_any_learner
+from degan.worker.console import Console
+from degan.worker.process.signals import Signals, ThreadSignals
+from degan.worker.progress import LINE_S
+from degan.worker.script import environment, own_files, rounds, without_peers
+from degan.worker.script.evidence import Evidence
+from degan.worker.script.site import Site
+from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, Plan, Progress
+
+POLL_S = 0.1
+OTHER_CASES = "the script has tested other cases, or in another order, when it ran alone; fix them, or give patients="
+
+
+class _StoppedError(Exception):
+    """The worker was asked to end."""
+
+
+def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+    """After this process's script has ended with the final model. That is saved, so a failure is only a warning."""
+    loop = rounds.current()
+    assert loop is not None and loop.site is not None, "the script has run its loop in this worker"
+    site = loop.site
+    if not site.settings.run.has_verdict:
+        return
+
+    def tick() -> None:
+        if signals.is_leaving or signals.is_together:
+            raise _StoppedError("the worker was asked to stop")
+
+    console.record_activity("baseline")
+    try:
+        verdict = _stored(site, step, loop.evidence.test) or _judge(site, step, loop.evidence, tick)
+        of_any_learner.say(verdict, console)
+        record.write(site.home, verdict)
+    except (_StoppedError, UsageError, OSError) as error:
+        console.warn(f"no verdict was saved: {error}; resume the run to compute it")
+    finally:
+        console.record_activity(None)
+
+
+def _stored(site: Site, step: int, test: Scores | None) -> Verdict | None:
+    """The verdict of an earlier start with the same result, which spares the training."""
+    found = record.read(site.home)
+    if found is None or found.overall is None or test is None or found.step != step:
+        return None
+    word, value = next(iter(test.values.items()))
+    cases = found.overall.samples + found.overall.left_out
+    is_same = (found.overall.metric, found.overall.together, cases) == (word, value, len(test.patients))
+    return found if is_same and (found.personal is not None) == site.settings.run.personal else None
+
+
+def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) -> Verdict:
+    own_models.remove(site.home, "alone")
+    own_models.remove(site.home, "personal")
+    together = evidence.test
+    if reason := baseline.why_not(site.settings, classes=0, sample_shape=()):
+        return Verdict(step=step, why_not=reason)
+    if together is None:
+        return Verdict(step=step, why_not=evidence.why_no_test)
+    if (reason := comparison.unfit(together.rows, "together")) and not site.settings.run.personal:
+        return Verdict(step=step, why_not=reason)
+
+    # The second run needs the accelerator's memory.
+    gc.collect()
+    if torch.cuda.is_initialized():
+        torch.cuda.empty_cache()
+    with tempfile.TemporaryDirectory(prefix="degan-") as folder:
+        again = _Again(site, step, Path(folder), together, tick)
+        alone = again.run("alone", step)
+        done = again.progress()
+        found = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
+        chosen = again.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
+    if isinstance(found, str):
+        return Verdict(step=step, why_not=found, personal=chosen)
+    return Verdict(step=step, overall=found, batches=done.passes, best_batches=done.best_at, personal=chosen)
+
+
+class _Again:
+    """Runs the script of a site without peers.
+
+    Args:
+        folder: through which it talks with these runs.
+        together: the test of the final model.
+    """
+
+    def __init__(self, site: Site, step: int, folder: Path, together: Scores, tick: Callable[[], None]):
+        self._site, self._step, self._folder, self._together, self._tick = site, step, folder, together, tick
+        self._home = site.home / WITHOUT_PEERS
+        self._final = Checkpoints(site.home / "checkpoints", keep=1).path(step) / MODEL
+        shutil.rmtree(self._home, ignore_errors=True)
+
+    def personal(self, alone: Scores) -> Personal:
+        """Choose, save and test the personal model, after the run alone."""
+        tested: Scores | str = without_peers.NO_VALIDATION
+        if self.progress().validated_at is not None:
+            names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
+            joint = {name: one for name, one in safetensors.torch.load_file(self._final).items() if name in names}
+            safetensors.torch.save_file(joint, self._folder / f"{personal.JOINT}{WEIGHTS}")
+            tested = self.run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
+
+        if isinstance(tested, str):
+            chosen, source, tested = Personal(ALONE, why_not=tested), ALONE, alone
+        else:
+            chosen, source = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal), "personal"
+        self._save("personal", source, **{own_models.CHOSEN: chosen.chosen})
+        rows = alone.rows
+        gain = comparison.compared(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
+        value = number(comparison.ranking(self._together.rows)[1].value)
+        return msgspec.structs.replace(chosen, gain=None if isinstance(gain, str) else gain, joint=value)
+
+    def run(self, name: Name, passes: int) -> Scores | str:
+        """The test of the run's model, or why there is none; `passes` is its expected length."""
+        site, work, output = self._site, self._home / name / "files", self._home / f"{name}.txt"
+        plan = Plan(name, self._step, site.learner.samples, self.progress().validated_at or 0)
+        (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
+        (self._folder / PROGRESS).unlink(missing_ok=True)
+        purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")
+        site.console.log(
+            f"for the {purpose}, {Path(site.command[0]).name} runs again without peers: {about}{passes:,} more "
+            f"{'pass' if passes == 1 else 'passes'}, with its files in {work}"
+        )
+
+        try:
+            own_files.mirror(site.folder, work, self._began_s(), self._inputs(), site.home.parent.resolve())
+            self._wait(work, output, purpose, passes)
+        finally:
+            own_files.unlink_inputs(work.parent)
+
+        if not (path := self._folder / f"{name}{TEST}").exists():
+            lines = output.read_text(errors="replace").strip().splitlines() if output.exists() else []
+            site.console.warn(f"the run without peers has ended before its test: {''.join(lines[-1:])}; see {output}")
+            # The verdict may leave the site, and the script's own words must not.
+            return f"the script has failed without peers; see {WITHOUT_PEERS}/{output.name} in the worker's folder"
+        test = stored.read(path)
+        if not test.is_like(self._together):
+            return OTHER_CASES
+        if name == ALONE:
+            self._save(name, name)
+        return test
+
+    def _wait(self, work: Path, output: Path, purpose: str, passes: int) -> None:
+        """Start the ranks, and wait for the end of the first one, or for an error of any."""
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if environment.is_under_torchrun() else 1
+        command = ["-m", own_files.__name__, str(output), *self._site.command]
+        first, *others = children = environment.start_ranks(command, ranks, environment.alone(self._folder), cwd=work)
+
+        next_line_s = 0.0
+        try:
+            while first.poll() is None and not any(one.poll() for one in others):
+                self._tick()
+                if time.monotonic() >= next_line_s:
+                    next_line_s, done = time.monotonic() + LINE_S, min(1.0, self.progress().passes / passes)
+                    self._site.console.write("stage", f"computing the {purpose}: {done:.0%}")
+                    self._site.console.record_activity("baseline", done)
+                time.sleep(POLL_S)
+        finally:
+            for child in children:
+                # Each has a group of its own, with its data loaders and the ranks that a Trainer has started.
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.killpg(child.pid, signal.SIGKILL)
+                child.wait()
+
+    def progress(self) -> Progress:
+        path = self._folder / PROGRESS
+        return msgspec.json.decode(path.read_bytes(), type=Progress) if path.exists() else Progress()
+
+    def _began_s(self) -> float:
+        """When this worker's script first ran, before any resume."""
+        events = self._site.home / EVENTS
+        times = [number(line.get("time_s")) for line in (read_lines(events) if events.exists() else [])]
+        return min([self._site.began_s, *filter(None, times)])
+
+    def _inputs(self) -> set[Path]:
+        """The site's data, and the script with the files that it imports."""
+        script, root = Path(self._site.command[0]), os.environ.get(environment.DATA_ROOT)
+        files = [script.with_name(name) for name in code_option.files_of(str(script))]
+        return {path.resolve() for path in (*files, *([Path(root)] if root else []))}
+
+    def _save(self, name: own_models.Own, source: str, **values: str) -> None:
+        weights = safetensors.torch.load_file(self._folder / f"{source}{WEIGHTS}")
+        own_models.save(self._site.home, name, self._step, safetensors.torch.load_file(self._final) | weights, **values)
