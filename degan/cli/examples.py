@@ -27,14 +27,14 @@ def _parser() -> console.Parser:
 
 
 def _write(folder: Path) -> int:
-    files = sorted(FILES.glob("*.py"))
+    files = [file.relative_to(FILES) for pattern in ("*.py", "plain/*.py") for file in sorted(FILES.glob(pattern))]
     if not files:
         raise UsageError(f"{FILES} has no examples; install degan from its wheel, or take them from its repository")
-    if there := [file.name for file in files if (folder / file.name).exists()]:
+    if there := [file for file in files if (folder / file).exists()]:
         raise UsageError(f"{folder / there[0]} already exists; choose another folder")
-    folder.mkdir(parents=True, exist_ok=True)
     for file in files:
-        shutil.copyfile(file, folder / file.name)
-        idea = ast.get_docstring(ast.parse(file.read_bytes())) or ""
-        print(f"{folder / file.name}: {idea.splitlines()[0]}")
+        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(FILES / file, folder / file)
+        idea = ast.get_docstring(ast.parse((FILES / file).read_bytes())) or ""
+        print(f"{folder / file}: {'The same without degan.' if file.parent.name else idea.splitlines()[0]}")
     return 0

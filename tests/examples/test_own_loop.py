@@ -1,0 +1,136 @@
+"""Each example of an own loop is its plain script with the lines that the manual shows, and trains alike."""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import os
+import re
+import runpy
+import sys
+import traceback
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from degan.cli import examples
+from degan.storage.runs.lines import read_lines
+from tests.support.forks import Fork
+
+ROOT = Path(__file__).resolve().parents[2]
+# By example: its variable with a network, that network's name in a checkpoint, and its number of epochs.
+LOOPS = {
+    "classifier": ("model", "classifier", 20),
+    "gan": ("generator", "generator", 100),
+    "monai": ("net", "classifier", 10),
+    "huggingface": ("model", "classifier", 10),
+    "lightning": ("model", "classifier", 20),
+    "opacus": ("net", "classifier", 20),
+}
+LIBRARIES = ("torch._dynamo", "torchvision", "monai", "lightning", "opacus", "transformers.trainer")
+# From a round of an epoch to one of 5 steps, of which each takes two batches.
+BY_STEPS = {
+    "lightning": {"max_epochs=3": "max_steps=15, accumulate_grad_batches=2"},
+    "huggingface": {"num_train_epochs=3": "max_steps=15, gradient_accumulation_steps=2"},
+}
+
+
+def difference(name: str) -> str:
+    plain, script = ((ROOT / "examples" / folder / f"loop_{name}.py").read_text() for folder in ("plain", ""))
+    lines = difflib.ndiff(plain.splitlines(), script.splitlines())
+    return "".join(f"{line[0]}{line[2:]}\n" for line in lines if line[0] in "+-" and line[2:].strip())
+
+
+@pytest.mark.parametrize("name", LOOPS)
+def test_the_manual_shows_each_changed_line(name):
+    common = """\
+-from pathlib import Path
++import degan
+-root = Path("data/site0")
++root = degan.data_root("data/site0")
+"""
+    manual = (ROOT / "docs" / "examples.md").read_text()
+    assert difference(name).startswith(common) and common in manual
+    assert f"```diff\n# loop_{name}.py\n{difference(name).removeprefix(common)}```" in manual
+
+
+def _run_each(jobs: list[tuple[str, list[str]]]) -> None:
+    """Each job in a fork that has the libraries: a worker with these words, or a plain script and its variable."""
+    for library in LIBRARIES:
+        importlib.import_module(library)
+    for name, words in jobs:
+        if pid := os.fork():
+            Path(f"{name}.code").write_text(str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+            continue
+        code = 1
+        try:
+            sys.stdout = sys.stderr = open(f"{name}.log", "w", buffering=1)  # noqa: SIM115
+            if words[0] == "0":
+                code = importlib.import_module("degan.worker.__main__").main(words)
+            else:
+                save_file(runpy.run_path(words[0], run_name="__main__")[words[1]].state_dict(), f"{name}.safetensors")
+                code = 0
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(code)
+
+
+def edit(source: str, target: str, changes: dict[str, str]) -> None:
+    text = Path(source).read_text()
+    assert all(old in text for old in changes)
+    for old, new in changes.items():
+        text = text.replace(old, new)
+    Path(target).write_text(text)
+
+
+@pytest.mark.slow
+def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch, redis_url):
+    monkeypatch.chdir(tmp_path)
+    assert examples.main(["."]) == 0
+    runpy.run_path("loop_data.py")
+
+    def worker(name: str, steps: int, script: str = "") -> list[str]:
+        settings = [f"name={name}", f"peers=[{redis_url}]", f"run.steps={steps}", "data.root=data/site2"]
+        words = ["0", "--script", script or f"loop_{name}.py", "--out", f"runs/{name}", "--resume", "latest"]
+        return [*words, *(word for one in settings for word in ("--set", one))]
+
+    jobs = []
+    for name, (variable, _, epochs) in LOOPS.items():
+        for file in (Path(f"loop_{name}.py"), Path(f"plain/loop_{name}.py")):
+            text = re.sub(rf"(rounds=|range\(|_epochs=){epochs}\b", r"\g<1>3", file.read_text())
+            file.write_text(text.replace("site0", "site2"))
+        jobs += [(f"{name}-plain", [f"plain/loop_{name}.py", variable]), (f"{name}-first", worker(name, 1))]
+        jobs += [(name, worker(name, 3))]
+    for name, changes in BY_STEPS.items():
+        edit(f"plain/loop_{name}.py", f"plain/steps_{name}.py", changes)
+        edit(f"loop_{name}.py", f"steps_{name}.py", changes | {"_callback()": "_callback(steps=5)"})
+        jobs += [(f"steps-{name}-plain", [f"plain/steps_{name}.py", "model"])]
+        jobs += [(f"steps-{name}", worker(f"steps-{name}", 3, f"steps_{name}.py"))]
+        jobs += [
+            (f"{name}-finished", worker(name, 3)),
+            (f"{name}-short", worker(f"{name}-short", 4, f"loop_{name}.py")),
+        ]
+    assert Fork(_run_each, jobs).join(590) == 0
+
+    def log(name: str) -> str:
+        return Path(f"{name}.log").read_text()
+
+    for name, _ in jobs:
+        assert Path(f"{name}.code").read_text() == ("2" if name.endswith("-short") else "0"), log(name)
+    for name in [*LOOPS.keys() - {"opacus"}, *(f"steps-{name}" for name in BY_STEPS)]:
+        network = LOOPS[name.removeprefix("steps-")][1]
+        found = load_file(f"runs/{name}/w0/checkpoints/000003/model.safetensors")
+        for key, tensor in load_file(f"{name}-plain.safetensors").items():
+            assert torch.equal(found[f"{network}.{key}"], tensor), (name, key)
+
+    epsilons = [re.findall(r"epsilon (\S+)", log(name)) for name in ("opacus-first", "opacus", "opacus-plain")]
+    assert epsilons[0] < epsilons[1] == epsilons[2]
+    for name in BY_STEPS:
+        assert "the run has 4 rounds, but the Trainer stops after 3 epochs" in log(f"{name}-short")
+    for name, metric in ("monai", "dice"), ("classifier", "accuracy"), *((name, "accuracy") for name in BY_STEPS):
+        (printed,) = re.findall(r"test \w+ (\d\.\d+)", log(f"{name}-plain"))
+        tests = [line for line in read_lines(Path(f"runs/{name}/metrics.jsonl")) if line["metric"] == metric]
+        assert {f"{line['value']:.3f}" for line in tests if line["step"] == 3} == {printed}, name
