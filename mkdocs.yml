@@ -45,6 +45,7 @@ nav:
           - Unequal data: together.md
           - Classifiers: classifiers.md
           - Custom models: own-code.md
+          - Your own loop: own-loop.md
           - Examples: examples.md
           - Your own training loop: averaging.md
       - Using a run:

@@ -12,13 +12,29 @@ from typing import Any
 from degan.utils.import_names import HOME as HOME
 from degan.utils.import_names import give_way
 
-__all__ = ["Run", "RunError", "Standardise", "SyncPoint", "UsageError", "data_root", "join", "load", "rounds", "train"]
+__all__ = [
+    "Run",
+    "RunError",
+    "Standardise",
+    "SyncPoint",
+    "UsageError",
+    "data_root",
+    "huggingface_callback",
+    "join",
+    "lightning_callback",
+    "load",
+    "rounds",
+    "score",
+    "train",
+]
 # The module of each name that `degan.api` does not have.
 _HOMES = {
     "Standardise": "degan.models.standardise",
     "rounds": "degan.worker.script.rounds",
     "data_root": "degan.worker.script.environment",
     "score": "degan.worker.script.score",
+    "lightning_callback": "degan.worker.script.callbacks",
+    "huggingface_callback": "degan.worker.script.callbacks",
 }
 
 

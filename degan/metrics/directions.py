@@ -34,15 +34,20 @@ def stated(given: Any, keys: list[str]) -> Mapping[str, Better]:
     return better
 
 
+def known(key: str) -> Better | None:
+    """The direction of an exact name, such as `dice`; None for any other."""
+    name = re.sub(r"[\W_]", "", _AROUND.sub("", key.casefold()))
+    return "lower" if _LOWER.fullmatch(name) else "higher" if _HIGHER.fullmatch(name) else None
+
+
 def of_name(key: str, owner: str) -> Better:
     """The direction of a known name; else an assumption, with a warning.
 
     Args:
         owner: the object whose attribute `better` would state it.
     """
-    name = re.sub(r"[\W_]", "", _AROUND.sub("", key.casefold()))
-    if _LOWER.fullmatch(name) or _HIGHER.fullmatch(name):
-        return "lower" if _LOWER.fullmatch(name) else "higher"
+    if better := known(key):
+        return better
 
     better = _assumed(key)
     user_code.warn(

@@ -197,13 +197,17 @@ def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.
         pieces.append(_outputs(model, cases.source.take(numbers)))
         if tuple(pieces[-1].shape) != (len(numbers), classes):
             raise ValueError(f"expected logits {(len(numbers), classes)}, got {tuple(pieces[-1].shape)}")
-    logits = torch.cat(pieces).double()
+    return answers_of(torch.cat(pieces).double(), cases.labels)
+
+
+def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
+    """From float64 `(n, classes)` on the CPU, and int64 `(n,)`."""
     predicted = logits.argmax(dim=1).numpy()
     return measures.Answers(
-        labels=cases.labels,
+        labels=labels,
         predicted=predicted,
         # A logit that is not finite gives no answer.
-        is_right=(predicted == cases.labels) & torch.isfinite(logits).all(dim=1).numpy(),
+        is_right=(predicted == labels) & torch.isfinite(logits).all(dim=1).numpy(),
         # A sum in sorted order, so that rounding breaks no tie between two samples.
         scores=(logits - logits.sort(dim=1).values.logsumexp(dim=1, keepdim=True)).numpy(),
     )

@@ -202,6 +202,12 @@ def files_of(file: str) -> dict[str, str]:
     return files
 
 
+def packages_beside(file: str) -> list[str]:
+    """The folders beside a file that it, or a file of `files_of`, imports from; they do not travel with it."""
+    names = {name for one in files_of(file) for name in _imported(syntax_trees.parsed(str(Path(file).with_name(one))))}
+    return sorted(name for name in names - {"degan"} if any(Path(file).with_name(name).glob(f"*{ENDING}")))
+
+
 def _imported(tree: ast.Module) -> set[str]:
     """The modules that a file imports, by the first part of their names."""
     names = [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]

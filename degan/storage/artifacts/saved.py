@@ -353,6 +353,9 @@ def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name)
     if record is not None and record.why_not and record.batches is None and settings.run.personal:
         return record.why_not
     was_made = record is not None and record.personal is not None
+    if settings.is_script:
+        setting = "run.personal" if name == "personal" else "run.baseline"
+        return f"a worker makes it at the end of a run with {setting}: true, also of a resumed one, and keeps it"
     if was_made and not any(run.glob(f"w*/{name}")):
         return f"it stays on the worker's host; use it there, or make it again by degan evaluate {run} --baseline"
     command = f"degan evaluate {run} --baseline" + " --set run.personal=true" * (name == "personal")

@@ -48,6 +48,8 @@ NEAREST = "nearest.png"
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.
 STUDENT = "student/results.json"
+# In a worker's folder: what its script has written when it ran again, for the verdict.
+WITHOUT_PEERS = "without-peers"
 MAX_PICTURES = 24
 MAX_LOG_LINES, MAX_LOG_BYTES = 100, 20_000
 MAX_WORKERS = 1024  # without records of their own

@@ -113,7 +113,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         why_not: why there is no verdict, and what to do about it; of all below only `personal` may be there then.
         overall: on all test samples.
         own: on the test samples of the classes that the worker trains on; None where these are all or none.
-        batches: of a classifier's training alone; None for a GAN.
+        batches: of a classifier's training alone, or the passes of a script; None for a GAN.
         seeds: how many trainings each accuracy is the mean of.
         best_batches: after how many the model alone was best on the validation data; None where its last one counts.
         sites: both models at each site, where all sites are on one machine.

@@ -13,7 +13,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.utils import die_with_parent
 
-DATA_ROOT, ROUNDS, FIRST_WEIGHTS = "DEGAN_DATA_ROOT", "DEGAN_ROUNDS", "DEGAN_FIRST_WEIGHTS"
+DATA_ROOT, WITHOUT_PEERS = "DEGAN_DATA_ROOT", "DEGAN_WITHOUT_PEERS"
 WORKER, WORKER_PID = "DEGAN_WORKER", "DEGAN_WORKER_PID"
 OF_RANKS = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
 
@@ -45,15 +45,13 @@ def of_site(settings: Experiment, worker: int) -> dict[str, str]:
     return found
 
 
-def alone(settings: Experiment, steps: int, first: Path | None = None) -> dict[str, str]:
-    """The environment in which this worker's script trains alone.
-
-    Args:
-        steps: the number of its passes.
-        first: a safetensors file with the weights that its first pass begins with.
-    """
-    found = {name: value for name, value in os.environ.items() if name not in (WORKER_PID, FIRST_WEIGHTS, *OF_RANKS)}
-    return found | {ROUNDS: str(steps)} | ({FIRST_WEIGHTS: str(first.absolute())} if first else {})
+def alone(folder: Path) -> dict[str, str]:
+    """The environment in which this worker's script trains alone, by the plan in `folder`."""
+    of_worker = (WORKER_PID, *OF_RANKS)
+    found = {name: one for name, one in os.environ.items() if name not in of_worker and "TORCHELASTIC" not in name}
+    # The script gets another working folder.
+    paths = [os.path.abspath(one) for one in found.get("PYTHONPATH", "").split(os.pathsep) if one]
+    return found | {WITHOUT_PEERS: str(folder), "PYTHONPATH": os.pathsep.join(paths)}
 
 
 def is_under_torchrun() -> bool:

@@ -17,15 +17,15 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
-import safetensors.torch
 import torch
 from torch import nn
 
 from degan.errors import UsageError
+from degan.metrics.scores import Scores
 from degan.training.kept_state import KeptState
-from degan.training.script_learner import copy_into
-from degan.training.script_tensors import ScriptTensors, networks_of, sums_of, tensors_of
+from degan.training.script_tensors import ScriptTensors, networks_of, sums_of
 from degan.worker.script import environment, ranks, site
+from degan.worker.script.evidence import Evidence
 from degan.worker.script.place import Call
 from degan.worker.script.site import Site, StopScript
 from degan.worker.script.turns import Finished, Train, Trained
@@ -45,6 +45,7 @@ class Rounds:
         is_finished: whether the model has the final weights.
         rank: of this process.
         site: the worker of this process; None for a script that trains alone, and at other ranks than 0.
+        evidence: what `degan.score` has found.
     """
 
     site: Site | None = None
@@ -54,6 +55,7 @@ class Rounds:
         self.index, self.rank = 0, ranks.rank()
         self.is_open = self.is_finished = self._has_left = self._is_ready = False
         self._figures: dict[str, float] = {}
+        self.evidence = Evidence(networks)
 
     def __len__(self) -> int:
         """The number of passes of the whole run."""
@@ -72,6 +74,7 @@ class Rounds:
         if not self._is_ready and not self.is_finished and not self._has_left:
             self._advance(has_trained=False)
         self.is_open, self._is_ready = self._is_ready, False
+        self.evidence.next_pass()
         return self.index if self.is_open else None
 
     def end(self) -> None:
@@ -89,12 +92,23 @@ class Rounds:
         """Leave the run, unless it is over. The open pass does not count."""
         self.is_open = self._is_ready = False
         self._has_left = not self.is_finished
+        self.evidence.close(self.is_finished)
         if self.site is not None:
             self.site.leave()
 
     def note(self, **figures: float) -> None:
         """Show training figures of the open pass, such as its loss, in the log, the live table and the report."""
         self._figures |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
+
+    def take(self, scores: Scores) -> None:
+        """The result of `degan.score`. Raises UsageError: the model was scored before."""
+        self.evidence.add(scores)
+        if self.site is None:
+            return
+        if self.evidence.is_closed and self.evidence.test is not scores:
+            self.site.console.warn(f"degan.score is not recorded: {self.evidence.why_no_test}")
+        else:
+            self.site.record(scores.metrics(is_test=self.evidence.is_closed))
 
     def _advance(self, has_trained: bool) -> None:
         """Make the next pass ready, or finish."""
@@ -227,7 +241,7 @@ def rounds(
         networks, samples = networks_of(model), _count("samples", samples, least=1)
         total = None if rounds is None else _count("rounds", rounds, least=0)
         if not is_in_worker:
-            _Process.loop = _alone(networks, total, keep)
+            _Process.loop = _alone(networks, samples, total, keep)
         elif _Process.loop is not None:
             raise UsageError("degan.rounds is called a second time, and a worker has one loop; put all phases into it")
         else:
@@ -239,17 +253,14 @@ def rounds(
     return _Process.loop
 
 
-def _alone(networks: dict[str, nn.Module], total: int | None, keep: Any) -> Rounds:
-    if text := os.environ.get(environment.ROUNDS):
-        total = _count(environment.ROUNDS, int(text) if text.isdecimal() else text, least=0)
+def _alone(networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any) -> Rounds:
+    if environment.WITHOUT_PEERS in os.environ:
+        from degan.worker.script.without_peers import RoundsWithoutPeers
+
+        return RoundsWithoutPeers(networks, samples)
     if total is None:
         raise UsageError("the number of passes is missing; add rounds=N to degan.rounds")
     KeptState(keep, torch.device("cpu"))
-
-    if path := os.environ.get(environment.FIRST_WEIGHTS):
-        tensors = tensors_of(networks)
-        frozen = [name for name, one in tensors.items() if isinstance(one, nn.Parameter) and not one.requires_grad]
-        copy_into(tensors, safetensors.torch.load_file(path), optional=frozen)
     return Rounds(networks, total)
 
 

@@ -167,3 +167,6 @@ class ScriptSetup(Setup):
 
     def conclude(self, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
         """After the script has ended with the final model: compute the verdict."""
+        from degan.worker.script import verdict
+
+        verdict.conclude(step, console, signals)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -46,6 +47,7 @@ class Site:
     Attributes:
         settings, worker, console: of the worker.
         home: its folder.
+        folder, began_s: where the script was started, and when (seconds since 1970).
         step: of the open pass, or of the final model.
         learner: there after `start`.
         failure: the script's mistake that has ended its loop.
@@ -56,7 +58,7 @@ class Site:
 
     def __init__(self, first: Incarnation, command: Sequence[str], is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
-        self.command = list(command)
+        self.command, self.folder, self.began_s = list(command), Path.cwd(), time.time()
         self.step = self.next_step = self.passes = 0
         self.kept: list[Kept] = []
         self.is_restored = False
