@@ -185,7 +185,7 @@ def test_two_ranks_are_one_worker_and_resume_bitwise(sites):
             "for one in model.parameters():\n"
             "    one.register_post_accumulate_grad_hook(lambda one: torch.distributed.all_reduce(one.grad) and None)"
         ),
-        "inside": "if epoch == 1 and RANK == 0 and os.path.exists(f'{HERE}/stop'): os.kill(os.getpid(), signal.SIGTERM)",
+        "inside": "if (epoch, RANK) == (1, 0) and os.path.exists(HERE + '/stop'): os.kill(os.getpid(), signal.SIGTERM)",
     }
     whole, stopped = sites(1, "script.ranks=2", **lines), sites(1, "script.ranks=2", **lines)
     (stopped.folder / "stop").touch()
