@@ -11,7 +11,7 @@ from degan.metrics.evaluate import Evaluator
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.runtime.needs import Needs
 from degan.settings.schema.experiment import Experiment
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
 
 

@@ -22,7 +22,7 @@ from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 
 def runner_of(mode: ModeSettings) -> type[Runner]:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from degan.storage.runs.provenance import INITIAL
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.errors import BusError, StalledError
 from peers.session.states import POLL_S, fetch_state, layout_of, post_state
@@ -62,7 +62,7 @@ class FirstWeights:
             time.sleep(POLL_S)
 
     def _are_here(self, peers: Mapping[int, str]) -> bool:
-        here = {}
+        here: dict[int, str] = {}
         for server, group in enumerate(self._bus.servers):
             with contextlib.suppress(BusError):
                 leases = self._bus.leases(server, met) if (met := [one for one in group if one in peers]) else {}

@@ -19,7 +19,6 @@ from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.training.summed import Summed
-from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import INVITED
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
@@ -84,7 +83,7 @@ class Meeting(Generic[Pattern]):
         self._first = None if context.learner.starts_alike else FirstWeights(bus, context.learner, fingerprint(agreed))
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
-        summed = context.learner.summed if isinstance(context.learner, TaskLearner) else None
+        summed = context.learner.summed
         self._sum = None if summed is None or summed.term is None else sum_of(context, bus, agreed, summed)
         if has_unchecked_range(agreed):
             self._log(

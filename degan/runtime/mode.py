@@ -13,7 +13,7 @@ from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.needs import Needs
 from degan.settings.schema.experiment import Experiment
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.types import Company
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.learner import Counters, Learner, Section, Step, Vectors
+from degan.training.protocol import Counters, Learner, Section, Step, Vectors
 
 # The value of everything that a stand-in gives. Zeros would make a ratio impossible.
 CONSTANT = np.float32(1e-3)

@@ -1,13 +1,258 @@
-"""What the runtime asks of a learner: get the shared tensors, set them, train once, save and load its state.
+"""What the runtime asks of a learner: get the shared tensors, set them, train once, evaluate, and save its state.
 
-`degan.training.learner` has the learners whose gradients degan computes, and `degan.training.script_learner` the one
-that is the user's own loop.
+| learner | trains once by | is in |
+| --- | --- | --- |
+| a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls | `degan.training.learner` |
+| the user's script | `own_pass` | `degan.training.script_learner` |
+
+A part that only some learners have is None, empty or a refusal here, so nothing above asks for a learner's kind.
+`degan.training.names` has the names of the vectors.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import numpy as np
+import torch
+from torch import nn
+
+from degan.data.base import Batch
 from degan.errors import UsageError
+from degan.training.custom_optimiser import CustomOptimiser
+from degan.training.frozen import Frozen
+from degan.training.summed import Summed
+
+# float32, one-dimensional, by name.
+Vectors = dict[str, np.ndarray]
+# Steps of an optimiser by network, batches that a BatchNorm layer has seen, steps of the average.
+Counters = dict[str, int]
+State = dict[str, torch.Tensor]
+# The slice of the vector that a local step updates: the index of its first value, and of the one after its last.
+Section = tuple[int, int]
+# A gradient, float32 (section's size,), and the losses by name. From a CPU these are an array and numbers. From a GPU
+# they are tensors there, so that nobody waits before `degan.training.guard` asks for all figures of a step at once.
+Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
+
+Metrics = TypeVar("Metrics")
 
 
 class LeftError(UsageError):
     """The learner's own pass has ended without a result, and no other one follows: the worker leaves its peers."""
+
+
+class ByClass(NamedTuple):
+    """A generator that draws by class: samples for latents and labels, the size of a latent, the classes it knows."""
+
+    sample: Callable[..., torch.Tensor]
+    latent: int
+    classes: list[int]
+
+
+def refuse_steps() -> NoReturn:
+    """For whoever looks into a pass that a learner takes as a whole. Raises ValueError."""
+    raise ValueError("a script gives its weights after each train(), and no gradients, batches or learning rate")
+
+
+class Learner:
+    """All that a worker trains.
+
+    Attributes:
+        size: the number of values in the vector: all trainable parameters that are not local.
+        sizes: the number of values by vector: parameters, running statistics, moments, then the EMA.
+        local_networks: the names of the networks that are local as a whole.
+        losses: the names of the losses of each step.
+        classes, sample_shape: of the data; 1 and () where degan does not read it.
+        samples: how many its worker holds; set by whoever has the shard.
+        starts_alike: whether all workers build the same initial weights; otherwise one sends its own.
+        own_pass: trains once, and returns its figures; None where the runtime takes the steps. Raises `LeftError`.
+        has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
+        summed: the part of the network that is computed from sums over the data.
+        frozen: the parameters that its checkpoints leave out.
+    """
+
+    size: int
+    sizes: dict[str, int]
+    local_networks: list[str]
+    losses: tuple[str, ...]
+    classes: int
+    sample_shape: tuple[int, ...]
+    device: torch.device
+    samples = 1
+    starts_alike = True
+    own_pass: Callable[[], dict[str, float]] | None = None
+    has_skipped = False
+    summed: Summed | None = None
+    frozen: Frozen | None = None
+
+    def wrap(self, wrapper: Callable[[Any], None]) -> None:
+        """Let a function wrap the methods of this learner."""
+        wrapper(self)
+
+    # --- the shared tensors -----------------------------------------------------------------------
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """Values other than settings on which all workers must agree."""
+        raise NotImplementedError
+
+    @property
+    def blueprint(self) -> bytes:
+        """What the organiser needs to name the tensors of the final model; empty where the settings tell that."""
+        return b""
+
+    @property
+    def layers(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of the tensors of the vector, in its order, by their names in a checkpoint."""
+        raise NotImplementedError
+
+    @property
+    def shapes(self) -> list[tuple[int, ...]]:
+        """As `layers`, without the names."""
+        return list(self.layers.values())
+
+    @property
+    def fixed_sizes(self) -> dict[str, int]:
+        """As `sizes`, of the vectors that belong to the final model and are in no exchange."""
+        return {}
+
+    @property
+    def is_personal(self) -> bool:
+        """Whether the network that a run shows has local tensors, so that it differs from worker to worker."""
+        return False
+
+    def parameters(self, section: Section) -> np.ndarray:
+        """The weights of a section, float32 (section's size,); on the CPU no copy."""
+        raise NotImplementedError
+
+    def load_parameters(self, section: Section, values: np.ndarray) -> None:
+        """The inverse of `parameters`."""
+        raise NotImplementedError
+
+    def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """The weights and the gradient themselves, float32 (size,) each, where they are on an accelerator."""
+        return None
+
+    def statistics(self) -> np.ndarray:
+        """The running statistics of all networks, float32 (buffers,); a copy."""
+        raise NotImplementedError
+
+    def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
+        """The inverse of `statistics`."""
+        raise NotImplementedError
+
+    def view(self, name: str) -> np.ndarray:
+        """A vector of `sizes`, only to be read."""
+        raise NotImplementedError
+
+    def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
+        """Copies of the named vectors (without names: all), and the counters of their networks."""
+        raise NotImplementedError
+
+    def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
+        """Load vectors and counters; all others stay. Raises ValueError: one is unknown, or has another size."""
+        raise NotImplementedError
+
+    def average(self, section: Section, steps: int = 1) -> None:
+        """Update the EMA, if there is one, after so many steps of a section."""
+
+    # --- the steps that the runtime takes, unless there is an `own_pass` ---------------------------
+
+    def sections(self, updates: str) -> list[Section]:
+        """The sections that one local step updates, in order, for `simultaneous` or `alternating` updates."""
+        return [(0, self.size)]
+
+    def gradients(self, section: Section, batch: Batch | None) -> Step:
+        """The gradient of a section on a batch, and the losses."""
+        refuse_steps()
+
+    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
+        """One step of the optimisers with a gradient of a section."""
+        refuse_steps()
+
+    def skip_step(self) -> None:
+        """In the place of `apply` after a skipped batch, which still counts for a schedule."""
+
+    def local_gradients(self) -> list[torch.Tensor]:
+        """The gradients of the local parameters that the next `apply` would use."""
+        return []
+
+    def snapshot(self) -> np.ndarray | torch.Tensor:
+        """All that `gradients` changes beside the gradient."""
+        refuse_steps()
+
+    def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
+        """Undo `gradients`."""
+        refuse_steps()
+
+    @property
+    def rate(self) -> float:
+        """The present learning rate of the first network; NaN where degan does not know it."""
+        return float("nan")
+
+    def scale_rates(self, share: float) -> None:
+        """From now on learn at this share of the settings' learning rates."""
+        refuse_steps()
+
+    def reset_optimisers(self) -> None:
+        """Reset the optimisers to their state before the first step."""
+        refuse_steps()
+
+    # --- evaluation -------------------------------------------------------------------------------
+
+    @property
+    def modules(self) -> dict[str, nn.Module]:
+        """The networks by name."""
+        return {}
+
+    @property
+    def trained_modules(self) -> dict[str, nn.Module]:
+        """The networks whose tensors are the vectors themselves, without the EMA."""
+        return {}
+
+    def observed(self, is_thread: bool = False) -> contextlib.AbstractContextManager[None]:
+        """A context for evaluating and drawing, after which training continues as if it had not been."""
+        return contextlib.nullcontext()
+
+    def lent(self, seed: int) -> contextlib.AbstractContextManager[dict[str, nn.Module]]:
+        """A context with the networks, for the user's callback."""
+        return contextlib.nullcontext(self.modules)
+
+    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
+        """An evaluator's metrics of this learner; a script has no evaluator, and measures by itself."""
+        raise NotImplementedError
+
+    def show(self, count: int) -> torch.Tensor | None:
+        """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None where it generates none."""
+        return None
+
+    def by_class(self) -> ByClass | None:
+        """Its generator, if that draws by class."""
+        return None
+
+    # --- the state, for a checkpoint --------------------------------------------------------------
+
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
+        """The tensors of the networks as NETWORK.TENSOR, copied to the CPU; without those of these names."""
+        raise NotImplementedError
+
+    @property
+    def custom_optimiser(self) -> CustomOptimiser | None:
+        """The user's optimiser, where the runtime takes its steps."""
+        return None
+
+    def local_state(self) -> tuple[State, Counters]:
+        """The moments of the local tensors' optimisers, on the CPU, and their counters."""
+        return {}, {}
+
+    def load_local_state(self, moments: State, counters: Counters) -> None:
+        """The inverse of `local_state`. Raises KeyError: a moment or a counter is missing."""
+
+    def random_state(self) -> State:
+        """The random generators that the runtime keeps for it, as uint8 tensors by name."""
+        return {}
+
+    def load_random_state(self, state: State) -> None:
+        """The inverse of `random_state`."""

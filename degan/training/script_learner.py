@@ -9,7 +9,6 @@ a task's network.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -18,8 +17,8 @@ import torch
 from torch import nn
 
 from degan.errors import UsageError
-from degan.training.learner import Counters, Learner, Section, State, Vectors
 from degan.training.names import BUFFERS, CLASSIFIER
+from degan.training.protocol import Counters, Learner, Section, State, Vectors
 from degan.training.script_tensors import Entry, Layout, ScriptTensors, Tensors
 from peers.vectors.reduce import is_finite
 
@@ -69,27 +68,11 @@ class SharedWeights(Learner):
         return self.layout.packed()
 
     @property
-    def shapes(self) -> list[tuple[int, ...]]:
-        return list(self.layers.values())
-
-    @property
     def layers(self) -> dict[str, tuple[int, ...]]:
         return {
             one.names[0]: (*one.shape, 2) if one.dtype.startswith("complex") else one.shape
             for one in self.layout.trained
         }
-
-    @property
-    def rate(self) -> float:
-        return float("nan")
-
-    @property
-    def is_personal(self) -> bool:
-        return False
-
-    @property
-    def trained_modules(self) -> dict[str, nn.Module]:
-        return {}
 
     def parameters(self, section: Section) -> np.ndarray:
         return self._vectors[CLASSIFIER][section[0] : section[1]]
@@ -120,30 +103,15 @@ class SharedWeights(Learner):
             self._vectors[name][:] = values
         self._counts |= {name: int(count) for name, count in counters.items()}
 
-    def resident(self) -> None:
-        return None
-
-    def average(self, section: Section, steps: int = 1) -> None:
-        pass
-
-    @contextlib.contextmanager
-    def observed(self, is_thread: bool = False) -> Iterator[None]:
-        yield
-
-    def sections(self, updates: str) -> list[Section]:
-        return [(0, self.size)]
-
-    def wrap(self, wrapper: Callable[[Any], None]) -> None:
-        wrapper(self)
-
-    def model_tensors(self) -> State:
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
         """The shared tensors by name, in their own types; copies."""
-        found = {}
+        found: State = {}
         for entry, part in self._parts():
             values = torch.view_as_complex(part.clone()) if entry.dtype.startswith("complex") else part
             found |= {name: values.to(getattr(torch, entry.dtype), copy=True) for name in entry.names}
         counts = zip(self.layout.counters, self._counts.values(), strict=True)
-        return found | {name: torch.tensor(count) for name, count in counts}
+        found |= {name: torch.tensor(count) for name, count in counts}
+        return {name: found[name] for name in found.keys() - set(but)}
 
 
 class ScriptLearner(SharedWeights):
@@ -200,13 +168,13 @@ class ScriptLearner(SharedWeights):
         """Whether a lone worker's tensor has the values of its part, with more digits."""
         return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
 
-    def model_tensors(self) -> State:
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
         """All tensors but the frozen parameters, as the next pass would find them; copies on the CPU."""
-        tensors, found = self.tensors.now(), super().model_tensors()
+        tensors, found = self.tensors.now(), super().model_tensors(but)
         for entry, part in self._parts():
             if self._is_finer(_real(tensors[entry.names[0]].detach()), part):
                 found = {name: one for name, one in found.items() if name not in entry.names}
-        own = tensors.keys() - found.keys() - set(self.tensors.frozen)
+        own = tensors.keys() - found.keys() - {*self.tensors.frozen, *but}
         return found | {name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in own}
 
     @property

@@ -19,7 +19,7 @@ import math
 import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -98,7 +98,7 @@ class Layout(NamedTuple):
 
 def networks_of(model: object) -> dict[str, nn.Module]:
     """The networks of `degan.rounds` by name, without their wrappers. Raises UsageError."""
-    given = model if isinstance(model, Mapping) else {CLASSIFIER: model}
+    given: Mapping[Any, Any] = model if isinstance(model, Mapping) else {CLASSIFIER: model}
     if not given:
         raise UsageError("model: the dict has no network")
     for name, network in given.items():

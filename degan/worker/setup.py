@@ -45,12 +45,12 @@ from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.training import build, class_weights, initial_weights, keep_local
 from degan.training.device import pick_device
 from degan.training.flat import count
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
 from degan.training.names import DISCRIMINATOR, GENERATOR
+from degan.training.protocol import Learner
 from degan.training.random_generators import OwnGenerator, seeded
 from degan.training.schedule import share
-from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import seed_libraries, spawn_seed
 from degan.worker.process import inherited
 from degan.worker.process.origin import OWN_PROCESS, Origin
@@ -245,7 +245,7 @@ class Setup:
         if self.settings.classifier or self.settings.conditional:
             more |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
         frozen, saved_once = learner_state.frozen_tensors(self.learner), {}
-        if frozen and isinstance(self.learner, TaskLearner):
+        if frozen and self.learner.frozen is not None:
             more[FROZEN] = self.learner.frozen.digest(frozen)
             saved_once = frozen if self.learner.frozen.is_saved_once else {}
         model = learner_state.model_tensors(self.learner, frozen)
@@ -321,7 +321,7 @@ def _data_facts(settings: Experiment, found: Found, source: Source, classes: Seq
 
 
 def _facts(
-    settings: Experiment, found: Found, source: Source, learner: Learner, classes: Sequence[str]
+    settings: Experiment, found: Found, source: Source, learner: GradientLearner, classes: Sequence[str]
 ) -> dict[str, Any]:
     """The values other than settings on which all workers must agree; they must stay small."""
     facts = _data_facts(settings, found, source, classes)

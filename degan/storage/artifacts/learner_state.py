@@ -14,32 +14,26 @@ from __future__ import annotations
 import torch
 
 from degan import user_code
-from degan.training.learner import Counters, Learner, State
 from degan.training.names import CLASSIFIER, CUSTOM_STATE, is_moment
-from degan.training.task_learner import TaskLearner
+from degan.training.protocol import Counters, Learner, State
 
 RANDOM, CUSTOM = "random.", "custom."
 
 
 def frozen_tensors(learner: Learner) -> State:
     """The frozen parameters that a checkpoint leaves out, by their names in the network; no copies."""
-    return learner.frozen.unchanged() if isinstance(learner, TaskLearner) else {}
+    return {} if learner.frozen is None else learner.frozen.unchanged()
 
 
 def model_tensors(learner: Learner, frozen: State | None = None) -> State:
     """Every tensor of the networks as NETWORK.TENSOR, copied to the CPU; without `frozen_tensors`, if given."""
-    return {
-        f"{network}.{name}": tensor.detach().cpu().clone(memory_format=torch.contiguous_format)
-        for network, module in learner.saved_modules.items()
-        for name, tensor in module.state_dict().items()
-        if network != CLASSIFIER or name not in (frozen or ())
-    }
+    return learner.model_tensors(but=(f"{CLASSIFIER}.{name}" for name in frozen or ()))
 
 
 def optimiser_tensors(learner: Learner) -> State:
     """Adam's moments as vectors, and the states of the random generators."""
     moments, _ = learner.state(_moments(learner))
-    custom = learner.custom_optimiser if isinstance(learner, TaskLearner) else None
+    custom = learner.custom_optimiser
     state = {f"{CUSTOM}{name}": tensor for name, tensor in (custom.saved() if custom else {}).items()}
     random = {f"{RANDOM}{name}": tensor for name, tensor in learner.random_state().items()}
     return (
@@ -65,7 +59,7 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
     """
     for network, module in learner.modules.items():
         load_tensors(module, below(f"{network}.", model))
-    custom, state = learner.custom_optimiser if isinstance(learner, TaskLearner) else None, below(CUSTOM, optimiser)
+    custom, state = learner.custom_optimiser, below(CUSTOM, optimiser)
     if state and not custom:
         raise ValueError("it was trained with your function optimiser; do the same now")
     if custom and state:

@@ -43,7 +43,7 @@ class Ranks:
             raise UsageError("several ranks run this script; call torch.distributed.init_process_group before the loop")
         self.rank, self.count = rank(), dist.get_world_size() if has_group else 1
         timeout = datetime.timedelta(seconds=LONGEST_PASS_S)
-        self._group = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
+        self._group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
 
     def tell(self, tree: Any = None, source: int = 0) -> Any:
         """The source's value at every rank; one that `degan.training.state_tree` can hold."""

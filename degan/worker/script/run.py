@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
@@ -106,7 +106,7 @@ def _error_of(ending: BaseException | None, script: str) -> UsageError | None:
     return at_line(frames, ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]])), script)
 
 
-def _reset_signals_in_forks(handlers: dict[signal.Signals, object]) -> None:
+def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
     """Let SIGTERM end a fork of the script, on which `multiprocessing` relies."""
 
     def reset() -> None:
