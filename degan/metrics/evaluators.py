@@ -16,8 +16,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional
 from degan.settings.schema.experiment import Experiment
-from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 
 def evaluator_of(
@@ -40,13 +39,14 @@ def evaluator_of(
     return TaskEvaluator(settings, train, generators)
 
 
-def conditional(pair: GanPair) -> Conditional:
-    """The EMA of a conditional pair's generator."""
-    return Conditional.of(pair.sample, pair.latent, list(pair.drawn_classes))
+def conditional(learner: Learner) -> Conditional | None:
+    """The learner's generator, if that draws by class."""
+    found = learner.by_class()
+    return None if found is None else Conditional.of(*found)
 
 
 def utility_of(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
     """As `Evaluator.evaluate_utility`, for any learner."""
-    if isinstance(learner, GanPair) and isinstance(evaluator, Evaluator) and learner.settings.conditional:
-        return evaluator.evaluate_utility(conditional(learner), shard)
+    if isinstance(evaluator, Evaluator) and (generator := conditional(learner)) is not None:
+        return evaluator.evaluate_utility(generator, shard)
     return []

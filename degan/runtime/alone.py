@@ -12,7 +12,7 @@ from degan.runtime.mode import Arrays, Load, Runner
 from degan.runtime.needs import Needs
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.types import Company
 

@@ -18,7 +18,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional
 from degan.storage.runs import outgoing, outgoing_fields
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access

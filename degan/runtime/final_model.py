@@ -28,8 +28,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.storage.runs import attendance, provenance
 from degan.storage.runs.provenance import NOTHING, Mark, Model, Provenance, Vote
 from degan.training import names
-from degan.training.learner import Learner
-from degan.training.task_learner import TaskLearner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
 from peers.session.states import Vectors, fetch_state, layout_of, post_state, read_state
@@ -98,8 +97,7 @@ class Rebuilt(NamedTuple):
 
 def _sizes(learner: Learner) -> dict[str, int]:
     """The trained values and the running statistics of all networks; no moments."""
-    fixed = learner.fixed_sizes if isinstance(learner, TaskLearner) else {}
-    return {name: size for name, size in learner.sizes.items() if not names.is_moment(name)} | fixed
+    return {name: size for name, size in learner.sizes.items() if not names.is_moment(name)} | learner.fixed_sizes
 
 
 def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> WholeVectors:

@@ -33,8 +33,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.training import names
 from degan.training.flat import to_numpy
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Counters, Vectors
 from degan.training.names import DISCRIMINATOR, GENERATOR
+from degan.training.protocol import Counters, Vectors
 
 OPPONENT = {GENERATOR: DISCRIMINATOR, DISCRIMINATOR: GENERATOR}
 

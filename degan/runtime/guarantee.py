@@ -7,7 +7,7 @@ from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, nois
 from degan.runtime.rehearsal import rehearse
 from degan.settings.schema.experiment import Experiment
 from degan.training import build
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 
 def releases_of(settings: Experiment, learner: Learner) -> Releases:

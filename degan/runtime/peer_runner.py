@@ -9,7 +9,7 @@ from degan.runtime.connect import attack_on, open_bus
 from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting, Pattern
 from degan.runtime.mode import Runner
-from degan.training.learner import Counters, Vectors
+from degan.training.protocol import Counters, Vectors
 from peers.bus.door import Bus
 from peers.types import Company
 

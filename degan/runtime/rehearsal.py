@@ -23,7 +23,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 # Steps of a small algorithm; of a large one as many as make about so many values.
 STEPS, VALUES = 8, 20_000_000

@@ -14,7 +14,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.learner import Learner, Step
+from degan.training.protocol import Learner, Step
 from degan.training.task_learner import TaskLearner
 
 # The guard skips a bad batch; a loss that is not finite on so many in a row never trains.

@@ -28,7 +28,7 @@ from degan.training import names
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import LARGEST, NonFiniteGuard
-from degan.training.learner import Counters, Learner, Section
+from degan.training.protocol import Counters, Learner, Section, refuse_steps
 from degan.training.transfers import has_any, vector_to_device
 
 
@@ -236,9 +236,7 @@ class Training:
     def _check_steps(self) -> None:
         """Refuse to look into a pass that the learner takes as a whole. Raises ValueError."""
         if self.learner.own_pass is not None:
-            raise ValueError(
-                "a script gives its weights after each train(), and no gradients, batches or learning rate"
-            )
+            refuse_steps()
 
     def data(self, batches: int) -> Iterator[Batch]:
         """As `Algorithm.data`; a `zero_copy` algorithm gets the samples where they are, and any other on the host."""

@@ -9,7 +9,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 
 class Unshared(Local, frozen=True, tag="local"):

@@ -15,8 +15,8 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.settings.schema.modes.base import ModeSettings
-from degan.training.learner import Learner
 from degan.training.names import AVERAGE
+from degan.training.protocol import Learner
 
 BUFFER = "running_var"
 FIX = (

@@ -10,11 +10,11 @@ from degan.data.base import Source
 from degan.settings.schema.experiment import Experiment
 from degan.training import initial_weights
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
 from degan.training.task_learner import TaskLearner
 
 
-def on_cpu(settings: Experiment, source: Source) -> Learner:
+def on_cpu(settings: Experiment, source: Source) -> GradientLearner:
     """The learner of the first worker, for a look at its sizes. Raises SettingsError: as `build`."""
     return of_source(settings, source, 0, torch.device("cpu"))
 
@@ -25,7 +25,7 @@ def of_source(
     worker: int,
     device: torch.device,
     tell: Callable[[str], None] = lambda line: None,
-) -> Learner:
+) -> GradientLearner:
     """As `build`, for the samples and the classes of this data."""
     return build(settings, source.sample_shape, len(source.classes), worker, device, tell, source.class_names)
 
@@ -38,7 +38,7 @@ def build(
     device: torch.device,
     tell: Callable[[str], None] = lambda line: None,
     class_names: Sequence[str] = (),
-) -> Learner:
+) -> GradientLearner:
     """A GAN pair or the learner of a task, with the common initial weights of all workers.
 
     Args:
@@ -54,7 +54,7 @@ def build(
         SettingsError: the networks do not fit the samples.
         UsageError: the weights of `init_from` are missing, or do not fit.
     """
-    learner: Learner
+    learner: GradientLearner
     if settings.classifier is not None:
         learner = TaskLearner(settings, sample_shape, classes, device)
     else:

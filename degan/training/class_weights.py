@@ -23,7 +23,7 @@ from degan.models.evaluating import evaluating
 from degan.settings.schema.data import NONE, Own
 from degan.settings.schema.experiment import Experiment
 from degan.training.keep_local import LAST_LAYER, local_tensors
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes
@@ -46,7 +46,7 @@ def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | No
     return [label_of(name) for name in names]
 
 
-def shared_classes(learner: Learner, settings: Experiment, source: Source) -> tuple[str, ...]:
+def shared_classes(learner: GradientLearner, settings: Experiment, source: Source) -> tuple[str, ...]:
     """The classes on which sites with their own data must agree.
 
     Those that a raw dataset lists count too, unless each site keeps its own last layer, or other labels give the same
@@ -65,7 +65,7 @@ def shared_classes(learner: Learner, settings: Experiment, source: Source) -> tu
     return names
 
 
-def _ignores_labels(learner: Learner, settings: Experiment, source: Source) -> bool:
+def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Source) -> bool:
     if settings.data.label_column == NONE:
         return True
     with seeded(0):
@@ -94,7 +94,7 @@ def _ignores_labels(learner: Learner, settings: Experiment, source: Source) -> b
     return not learner.has_skipped and bool(gradients[0].any()) and torch.allclose(gradients[0], gradients[1])
 
 
-def class_axes(learner: Learner, settings: Experiment) -> Axes | None:
+def class_axes(learner: GradientLearner, settings: Experiment) -> Axes | None:
     """The class axes of the trained networks; None where custom code hides them."""
     networks = learner.trained_modules
     with seeded(0, learner.device):

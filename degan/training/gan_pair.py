@@ -31,8 +31,9 @@ from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
 from degan.training.flat import Flat
-from degan.training.learner import Counters, Learner, Metrics, NetworkSection, Section, State, Step
+from degan.training.learner import GradientLearner, NetworkSection
 from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
+from degan.training.protocol import ByClass, Counters, Metrics, Section, State, Step
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 
@@ -40,7 +41,7 @@ from degan.utils.seeds import spawn_seed
 BATCHES = "batches"
 
 
-class GanPair(Learner):
+class GanPair(GradientLearner):
     """A generator and a discriminator in training.
 
     The initial weights are the same on every worker (they depend on the seed alone). Latents differ (they
@@ -294,6 +295,9 @@ class GanPair(Learner):
         return loss.detach()
 
     # --- the output ---------------------------------------------------------------------------
+
+    def by_class(self) -> ByClass | None:
+        return ByClass(self.sample, self.latent, list(self.drawn_classes)) if self.settings.conditional else None
 
     def show(self, count: int) -> torch.Tensor:
         """Samples of the moving average for latents that stay the same for the whole run."""

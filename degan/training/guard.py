@@ -19,7 +19,7 @@ import torch
 from degan.data.base import Batch
 from degan.errors import DivergedError
 from degan.training.flat import to_numpy
-from degan.training.learner import Learner, Section
+from degan.training.protocol import Learner, Section
 from peers.vectors.reduce import is_finite, norm
 
 # The square of a smaller number is a finite float32.

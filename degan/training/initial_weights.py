@@ -26,11 +26,12 @@ from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
 from degan.training.class_weights import class_axes, earlier_labels, matched
 from degan.training.keep_local import local_tensors
-from degan.training.learner import Learner, State
+from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
+from degan.training.protocol import State
 
 
-def load(learner: Learner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
+def load(learner: GradientLearner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
     """Give a new learner the weights of `settings.init_from`; returns a line that says which.
 
     Args:
@@ -76,7 +77,7 @@ def load(learner: Learner, settings: Experiment, worker: int, class_names: Seque
     return f"initial weights: {file}{of_classes}{reinitialised}"
 
 
-def _by_name(learner: Learner, settings: Experiment, file: Path, names: Sequence[str]) -> tuple[State, str]:
+def _by_name(learner: GradientLearner, settings: Experiment, file: Path, names: Sequence[str]) -> tuple[State, str]:
     """The tensors of a file for classes of these names, and a clause on what has changed. Raises UsageError."""
     first = next(iter(learner.trained_modules))
     saved = _read(file, first)
@@ -141,7 +142,7 @@ def _check_by_position(
         user_code.warn(f"init_from: classes start with the weights of other classes ({few(pairs)})")
 
 
-def digest(learner: Learner) -> str:
+def digest(learner: GradientLearner) -> str:
     """A digest of the shared parameters, by which workers see that they start alike. Rounding is no difference."""
     halves = torch.from_numpy(learner.parameters((0, learner.size))).to(torch.bfloat16).view(torch.int16)
     return hashlib.sha256(halves.numpy().tobytes()).hexdigest()[:16]

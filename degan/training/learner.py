@@ -30,6 +30,7 @@ from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.precision import mix
+from degan.training.protocol import Counters, Learner, Section, State, Step, Vectors
 from degan.training.random_generators import exchange, generators_of, seeded
 from degan.training.transfers import copy_into
 from degan.utils import memory
@@ -44,18 +45,6 @@ COMPARED, NAMED, UNTRAINED = 1000, 20, "model (values of"
 GENERATORS = "global", "device"
 _NOTHING = np.zeros(0, np.float32)
 
-# float32, one-dimensional, by name.
-Vectors = dict[str, np.ndarray]
-# Steps of an optimiser by network, batches that a BatchNorm layer has seen, steps of the average.
-Counters = dict[str, int]
-State = dict[str, torch.Tensor]
-# The slice of the vector that a local step updates: the index of its first value, and of the one after its last.
-Section = tuple[int, int]
-# A gradient, float32 (section's size,), and the losses by name. From a CPU these are an array and numbers. From a GPU
-# they are tensors there, so that nobody waits before `degan.training.guard` asks for all figures of a step at once.
-Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
-
-Metrics = TypeVar("Metrics")
 Part = TypeVar("Part")
 
 
@@ -70,8 +59,8 @@ class NetworkSection(tuple[int, int]):
         return section
 
 
-class Learner:
-    """All that a worker trains. A subclass builds the networks, and adds `gradients` and `measure`.
+class GradientLearner(Learner):
+    """A learner whose steps the runtime takes. A subclass builds the networks, and adds `gradients` and `measure`.
 
     Args:
         networks: the trained networks by name, in the order of the vector.
@@ -84,27 +73,12 @@ class Learner:
         keep_local: patterns of the tensors that stay at this worker.
 
     Attributes:
-        size: the number of values in the vector: all trainable parameters that are not local.
-        local_size: the number of the local ones.
-        local_networks: the names of the networks that are local as a whole.
-        losses: the names of the losses that `gradients` returns.
-        classes: the number of classes of the data.
-        samples: how many its worker holds; set by whoever has the shard.
-        has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
+        local_size: the number of trainable parameters that are local.
 
     Raises:
         UsageError: a tensor of a network cannot be trained or saved, or the host has too little memory.
         SettingsError: a pattern matches no tensor.
     """
-
-    losses: tuple[str, ...]
-    classes: int
-    samples = 1
-    has_skipped = False
-    _is_near = True
-    starts_alike = True
-    blueprint = b""
-    own_pass: Callable[[], dict[str, float]] | None = None
 
     def __init__(
         self,
@@ -303,7 +277,7 @@ class Learner:
         return next(iter(self._optimisers.values())).lr
 
     @functools.cached_property
-    def sizes(self) -> dict[str, int]:
+    def sizes(self) -> dict[str, int]:  # type: ignore[override]
         """Number of values by vector: parameters, running statistics, moments, then the EMA.
 
         A network that is local as a whole has no vectors.
@@ -318,10 +292,6 @@ class Learner:
         return found
 
     # --- one step ---------------------------------------------------------------------------------
-
-    def sections(self, updates: str) -> list[Section]:
-        """The sections that one local step updates, in order, for `simultaneous` or `alternating` updates."""
-        return [(0, self.size)]
 
     def _networks_in(self, section: Section) -> list[str]:
         """The names of the networks that a section covers."""
@@ -372,9 +342,6 @@ class Learner:
             self._optimisers[name].step()
             self._step_local(name)
 
-    def skip_step(self) -> None:
-        """In the place of `apply` after a skipped batch, which still counts for a schedule; here there is none."""
-
     def _step_local(self, name: str) -> None:
         """Apply the newest gradient of a network's local parameters, once, and update their EMA."""
         flat = self._trained[name]
@@ -423,20 +390,6 @@ class Learner:
     def reset_optimisers(self) -> None:
         """Reset the optimisers to their state before the first step."""
         self._optimisers = self._make_optimisers()
-
-    # --- pictures and metrics ---------------------------------------------------------------------
-
-    def show(self, count: int) -> torch.Tensor | None:
-        """`count` samples for a picture, float32 (count, *sample_shape) in [-1, 1]; None where there is no picture."""
-        return None
-
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
-        """An evaluator's metrics of this learner.
-
-        Args:
-            evaluate: `Evaluator.evaluate` of the learner's kind; called with the learner's samples or logits function.
-        """
-        raise NotImplementedError
 
     # --- running statistics -----------------------------------------------------------------------
 
@@ -544,11 +497,13 @@ class Learner:
                 if is_count and name not in flat.local_names:
                     yield f"{network}.{name}", buffer
 
-    def model_tensors(self) -> State:
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
+        left_out = set(but)
         return {
             f"{network}.{name}": tensor.detach().cpu().clone(memory_format=torch.contiguous_format)
             for network, module in self.saved_modules.items()
             for name, tensor in module.state_dict().items()
+            if f"{network}.{name}" not in left_out
         }
 
     def local_state(self) -> tuple[State, Counters]:

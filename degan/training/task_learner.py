@@ -21,15 +21,16 @@ from degan.training import summed
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
 from degan.training.flat import Flat
 from degan.training.frozen import Frozen
-from degan.training.learner import Counters, Learner, Metrics, Section, Step
+from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
+from degan.training.protocol import Counters, Metrics, Section, Step
 from degan.training.random_generators import seeded
 from degan.training.task import custom_of, on_device, task_of
 from degan.utils.seeds import spawn_seed
 
 
-class TaskLearner(Learner):
+class TaskLearner(GradientLearner):
     """A network in training. Its initial weights are the same on every worker: they depend on the seed alone.
 
     Args:
@@ -40,11 +41,12 @@ class TaskLearner(Learner):
 
     Attributes:
         custom: the user's functions.
-        summed: the part of the network that is computed from sums over the data; None for none.
 
     Raises:
         UsageError: the network, the loss or the optimiser cannot be used.
     """
+
+    frozen: Frozen
 
     def __init__(self, settings: Experiment, sample_shape: tuple[int, ...], classes: int, device: torch.device):
         with seeded(spawn_seed(settings.seed, "weights")):
@@ -105,7 +107,6 @@ class TaskLearner(Learner):
 
     @property
     def fixed_sizes(self) -> dict[str, int]:
-        """As `sizes`, of the vectors that belong to the final model and are in no exchange."""
         size = self._standardisers.vector().size if self._standardisers else 0
         return {summed.STANDARDISERS: size} if size else {}
 

@@ -24,8 +24,8 @@ from degan.settings.schema.data import POINTS
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
 from degan.training.device import pick_device
-from degan.training.learner import Learner
 from degan.training.names import is_moment
+from degan.training.protocol import Learner
 from degan.utils.command_names import as_called
 from degan.worker import capacity
 from degan.worker.sections import Section

@@ -25,7 +25,7 @@ from degan.storage.runs.folder import SHARDS
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.storage.runs.provenance import Vote
 from degan.training import build
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.training.script_learner import SharedWeights
 from degan.training.script_tensors import Layout
 from degan.utils import console

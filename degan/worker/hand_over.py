@@ -31,8 +31,8 @@ from degan.storage.artifacts.rebuilding import student_of
 from degan.storage.runs import attendance, outgoing
 from degan.storage.runs.provenance import BEST, RESULT, Model
 from degan.training import build
-from degan.training.learner import Learner
 from degan.training.names import CLASSIFIER
+from degan.training.protocol import Learner
 from degan.worker import unmarked_result
 from degan.worker.best_round import BestRound
 from degan.worker.setup import Setup

@@ -30,7 +30,6 @@ from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
-from degan.training.gan_pair import GanPair
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_whole
 from degan.utils.seeds import spawn_seed
@@ -287,8 +286,7 @@ class Monitor:
     def _grid(self) -> np.ndarray | None:
         """The samples as one image; None where they are no images or points."""
         learner = self._setup.learner
-        if isinstance(learner, GanPair) and describe.has_class_rows(self._setup):
-            generator = conditional(learner)
+        if describe.has_class_rows(self._setup) and (generator := conditional(learner)) is not None:
 
             def take(label: int, count: int) -> torch.Tensor | None:
                 random = torch.Generator().manual_seed(spawn_seed(self._settings.seed, "grid", label))

@@ -9,7 +9,7 @@ import traceback
 from degan.runtime import dispatch, rehearsal
 from degan.runtime.driver import place_of
 from degan.settings.schema.experiment import Experiment
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 # After this time a person is told where the algorithm is: it may be in a loop without an end.
 SLOW_S = 10.0

@@ -20,9 +20,7 @@ from degan.runtime import baseline
 from degan.storage.runs import choice
 from degan.storage.runs import verdict as record
 from degan.storage.runs.verdict import Verdict
-from degan.training.gan_pair import GanPair
 from degan.training.names import CLASSIFIER
-from degan.training.task_learner import TaskLearner
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import LINE_S
@@ -77,8 +75,8 @@ def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None
         return Verdict(step=step, why_not=held_out.ONE_SHARD)
 
     judge = baseline.Judge(setup.settings, setup.worker, home, step, setup.shard, progress)
-    if isinstance(learner, GanPair) and isinstance(evaluator, Evaluator):
-        return judge.of_generator(conditional(learner), evaluator.utility)
-    assert isinstance(learner, TaskLearner) and isinstance(evaluator, TaskEvaluator), "there is no third kind"
+    if (generator := conditional(learner)) is not None and isinstance(evaluator, Evaluator):
+        return judge.of_generator(generator, evaluator.utility)
+    assert isinstance(evaluator, TaskEvaluator), "a generator without classes has a reason for no verdict"
     with evaluating(learner.modules[CLASSIFIER]) as network:
         return judge.of_task(network, evaluator, learner.device)

@@ -58,7 +58,7 @@ MUTANTS = (
     Mutant(
         "the workers of another mode train with the algorithm of the file",
         "degan/settings/code_option.py",
-        "if given is None or experiment.mode.is_own or not algorithms_in(given):",
+        "if given is None or is_script(given) or experiment.mode.is_own or not algorithms_in(given):",
         "if True:",
         f"{CODE}test_an_algorithm_trains_unless_another_one_is_named",
     ),

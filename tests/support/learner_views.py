@@ -9,7 +9,7 @@ from degan.data.base import Batch
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import names
 from degan.training.flat import Flat
-from degan.training.learner import Counters, Learner
+from degan.training.protocol import Counters, Learner
 
 
 def unlabelled(samples: torch.Tensor) -> Batch:

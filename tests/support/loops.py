@@ -26,6 +26,7 @@ from degan.worker import describe, loop
 from degan.worker.process.origin import OWN_PROCESS
 from degan.worker.process.signals import Signals
 from degan.worker.progress import Moment
+from degan.worker.setup import Setup
 from peers.types import Company
 from tests.support.learner_views import unlabelled
 
@@ -172,6 +173,8 @@ class StandInSetup:
         self.fids: dict[int, float] = {}
         self.privacy, self.origin = None, OWN_PROCESS
         self.history, self.changes = None, ""
+
+    begin_step = Setup.begin_step
 
     def sample_reals(self, count: int) -> torch.Tensor:
         return torch.ones(count, 1, 2, 2)

@@ -33,7 +33,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.research.arena.cells import AVERAGED, MEAN, OWN, VALIDATION, WORST, Values
 from degan.research.arena.world.workers import Worker, World
 from degan.storage.runs.metrics import is_lower_better
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE
 from degan.utils.seeds import spawn_seed
 
@@ -42,7 +42,7 @@ Scores = dict[str, float]
 Parts = tuple[Cases, Cases | None]
 
 
-def metrics_of(learner: Learner, evaluator: Evaluator | TaskEvaluator) -> list[Metric]:
+def metrics_of(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator) -> list[Metric]:
     """The metrics of the networks in a learner."""
     return utility_of(learner, evaluator, None) or learner.measure(evaluator.evaluate)
 
@@ -76,7 +76,9 @@ class Scorer:
         build: makes another learner, for the averaged model.
     """
 
-    def __init__(self, world: World, evaluator: Evaluator | TaskEvaluator, measured: int, build: Callable[[], Learner]):
+    def __init__(
+        self, world: World, evaluator: Evaluator | TaskEvaluator, measured: int, build: Callable[[], GradientLearner]
+    ):
         self._world, self._evaluator, self._build = world, evaluator, build
         order = np.random.default_rng(spawn_seed(world.settings.seed, "measured")).permutation(len(world.workers))
         self._measured = set(sorted(order.tolist(), key=lambda number: world.workers[number].fate.is_mortal)[:measured])
@@ -130,7 +132,7 @@ class Scorer:
                 found[step][OWN] = _combined(own, lambda name, values: statistics.fmean(values))
         return found
 
-    def _on_all(self, learner: Learner, step: int) -> Scores:
+    def _on_all(self, learner: GradientLearner, step: int) -> Scores:
         digest = hashlib.blake2b()
         for tensor in _tensors(learner):
             digest.update(tensor.cpu().reshape(-1).contiguous().view(torch.uint8).numpy().data)
@@ -139,7 +141,7 @@ class Scorer:
         return self._known[key]
 
 
-def _scores(learner: Learner, evaluator: Evaluator | TaskEvaluator, parts: Parts | None = None) -> Scores:
+def _scores(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator, parts: Parts | None = None) -> Scores:
     """The metrics that are one number, on these parts or on the whole ones."""
     with learner.observed():
         if isinstance(evaluator, TaskEvaluator):
@@ -154,7 +156,7 @@ def _scores(learner: Learner, evaluator: Evaluator | TaskEvaluator, parts: Parts
     return scores if cost is None else scores | {VALIDATION: cost}
 
 
-def _tensors(learner: Learner) -> list[torch.Tensor]:
+def _tensors(learner: GradientLearner) -> list[torch.Tensor]:
     """All that training changes in the networks, as the tensors themselves."""
     found = []
     for name, module in learner.modules.items():

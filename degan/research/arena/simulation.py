@@ -31,7 +31,7 @@ from degan.settings import Experiment
 from degan.storage.runs.metrics import UTILITY
 from degan.training import build
 from degan.training.device import pick_device
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
 MEASURED, GAN_MEASURED = 16, 2
@@ -124,7 +124,7 @@ class Simulator:
         with CustomState(files, simulated.learner.modules.values()).untouched():
             check_task(simulated.learner, simulated.workers[0].shard, self._evaluator)
 
-        def another_learner() -> Learner:
+        def another_learner() -> GradientLearner:
             return build.of_source(settings, self._source, 0, self.device)
 
         scorer = Scorer(simulated, self._evaluator, self._measured, another_learner)

@@ -33,7 +33,8 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.recordings import recordings
 from degan.training import build
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
+from degan.training.learner import GradientLearner
+from degan.training.protocol import Learner
 from degan.training.task import has_classes, loss_of, on_device
 from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import spawn_seed
@@ -101,7 +102,7 @@ class Evidence:
         self._learner = self.new_learner()
         self._trials: dict[int, list[Trial]] = {}
 
-    def new_learner(self) -> Learner:
+    def new_learner(self) -> GradientLearner:
         """A learner of the run, with its first weights."""
         return build.of_source(self.settings, self.train, 0, torch.device("cpu"))
 

@@ -19,7 +19,7 @@ from degan.research.attack.evidence import Evidence, fit_of
 from degan.research.attack.measures import membership
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.attacks import Finding
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 
 SHADOWS, EPOCHS = 8, 30
 

@@ -19,8 +19,8 @@ from degan.models.evaluating import evaluating
 from degan.training import losses
 from degan.training.flat import Flat, to_numpy
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Vectors
 from degan.training.names import BUFFERS, DISCRIMINATOR, GENERATOR
+from degan.training.protocol import Vectors
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 

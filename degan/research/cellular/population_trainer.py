@@ -28,7 +28,7 @@ from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular, Es, Mutation
 from degan.training import names
-from degan.training.learner import Learner, Vectors
+from degan.training.protocol import Learner, Vectors
 from degan.utils.seeds import spawn_seed
 
 

@@ -31,7 +31,7 @@ from degan.storage.artifacts.mixture import write_best
 from degan.storage.runs.recordings import Recorder
 from degan.training import names
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.utils.cache import locked
 from peers.bus.door import Bus
 from peers.vectors.graph import Graph, lattice

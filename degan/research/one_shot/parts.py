@@ -9,8 +9,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
 from degan.training.names import AVERAGE, BUFFERS
+from degan.training.protocol import Learner
 
 
 def pair_of(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:

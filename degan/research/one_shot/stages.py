@@ -37,7 +37,7 @@ from degan.research.one_shot.teachers import Ensemble, Teacher
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.utils.atomic import write_whole
 
 RESULTS = "results.json"

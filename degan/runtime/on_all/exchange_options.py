@@ -9,7 +9,7 @@ from degan.runtime.needs import Needs, entry_bytes, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.codecs import build_codec
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.exchange.auto import CHOICES, FIRST
 from peers.exchange.exchange import make_rule
 from peers.exchange.layout import ExchangeLayout

@@ -37,7 +37,7 @@ from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
-from degan.training.learner import Learner, Vectors
+from degan.training.protocol import Learner, Vectors
 from peers.bus.door import Bus
 from peers.exchange.exchange import Exchange
 from peers.exchange.remote import Vector

@@ -20,7 +20,7 @@ from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
 from degan.training.gan_pair import GanPair
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.errors import MessageError
 from peers.session.states import Vectors, read_state

@@ -26,8 +26,8 @@ from degan.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import names
-from degan.training.learner import Learner
 from degan.training.names import AVERAGE
+from degan.training.protocol import Learner
 from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import resume_option
 from peers.bus.door import Bus

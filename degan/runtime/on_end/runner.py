@@ -27,7 +27,7 @@ from degan.runtime.rehearsal import Rehearsal, rehearse, returned
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.errors import UnreachableError
 from peers.options import Options

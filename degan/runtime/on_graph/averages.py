@@ -29,8 +29,8 @@ from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, Zip
 from degan.storage.runs.recordings import Recorder
-from degan.training.learner import Counters, Learner
 from degan.training.names import is_moment
+from degan.training.protocol import Counters, Learner
 from degan.utils.integer_vectors import is_carrier
 from degan.utils.seeds import spawn_seed
 from peers.neighbours.layout import StateLayout

@@ -16,7 +16,7 @@ from degan.runtime.on_graph.outgoing_pipeline import KNOWN, SEEN, Release
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
 from degan.training.codecs import build_codec, codec_for
-from degan.training.learner import Learner, Vectors
+from degan.training.protocol import Learner, Vectors
 from degan.utils.integer_vectors import is_carrier
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec

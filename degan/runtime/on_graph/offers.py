@@ -27,7 +27,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
-from degan.training.learner import Counters, Learner
+from degan.training.protocol import Counters, Learner
 from peers.bus.door import Bus
 from peers.codecs.base import Codec
 from peers.neighbours.layout import StateLayout

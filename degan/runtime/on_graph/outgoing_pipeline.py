@@ -15,8 +15,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Anticorrelated, Gossip, NoNoise, Zip
 from degan.storage.runs.outgoing import has_noise
 from degan.training import names
-from degan.training.learner import Counters, Learner, Vectors
 from degan.training.names import AVERAGE
+from degan.training.protocol import Counters, Learner, Vectors
 from degan.utils.seeds import spawn_seed
 from peers.neighbours.sharing import MODEL
 from peers.vectors import noise

@@ -38,7 +38,7 @@ from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, recorder_of
-from degan.training.learner import Counters, Learner
+from degan.training.protocol import Counters, Learner
 from peers.bus.door import Bus
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours

@@ -25,7 +25,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.optional import optional
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.utils.integer_vectors import is_carrier
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout

@@ -80,7 +80,7 @@ from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.optional import optional
 from degan.storage.runs import outgoing
 from degan.training import names
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.door import Bus
 from peers.options import Options

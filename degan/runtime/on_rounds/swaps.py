@@ -27,7 +27,7 @@ from degan.runtime.on_rounds.peer_fields import counters
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
 from degan.training import names
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.errors import MessageError, StalledError
 from peers.types import Received

@@ -14,7 +14,7 @@ import torch
 from safetensors import safe_open
 
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, read_manifest
-from degan.training.learner import State
+from degan.training.protocol import State
 
 Own = Literal["alone", "personal"]
 # Among the values: the checksum of the final checkpoint's weights, and the candidate that the personal model is.

@@ -21,8 +21,8 @@ from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.learner_state import below, load_tensors
-from degan.training.learner import State
 from degan.training.names import CLASSIFIER
+from degan.training.protocol import State
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 

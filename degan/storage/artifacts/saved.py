@@ -310,7 +310,7 @@ class Saved:
 
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator) -> Metrics:
-        """The evaluator's metrics of the network; as `degan.training.learner.Learner.measure`.
+        """The evaluator's metrics of the network; as `degan.training.protocol.Learner.measure`.
 
         Args:
             random: draws a generator's latents.

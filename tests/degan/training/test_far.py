@@ -11,7 +11,7 @@ from degan.runtime import training
 from degan.runtime.alone import AloneRunner
 from degan.training import flat
 from degan.training import learner as base
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from tests.degan.modes import test_oracles as oracles
 from tests.degan.training.test_step import DESCENT, experiment, new_pair, reals
 from tests.support.classifiers import experiment as of_classifier

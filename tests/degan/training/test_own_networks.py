@@ -26,7 +26,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.artifacts.saved import Saved
 from degan.training import build
-from degan.training.learner import Learner
+from degan.training.protocol import Learner
 from tests.support.learner_views import tensors_of, unlabelled
 
 SHAPE, LATENT = (1, 4, 4), 3
