@@ -32,6 +32,7 @@ from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.storage.runs.metrics import Kind, Network
+from degan.training import device_memory
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ class Evaluator:
         self._train = train
         # A distance needs a covariance.
         self._valid = valid if valid is not None and len(valid) > 1 else None
-        self.utility = UtilityEvaluator(settings, "" if train is None else train.data_digest, valid)
+        self.utility = UtilityEvaluator(settings, "" if train is None else train.data_digest, valid, self._device)
         self._floors: dict[str, Metric] = {}
 
     @cached_property
@@ -126,6 +127,7 @@ class Evaluator:
         """How many classes the data set has."""
         return len(self._test.classes)
 
+    @device_memory.in_evaluation
     def evaluate(self, sample: Sampler) -> list[Metric]:
         """Every metric, for `run.evaluate_samples` samples, in the table's order for each network.
 
@@ -280,6 +282,10 @@ class Evaluator:
         return {network: _join(pieces[network]) for network in networks}, seconds
 
     def _features(self, network: Network, samples: torch.Tensor) -> Features:
+        size = self._settings.run.evaluate_batch_size or len(samples)
+        return _join([self._of_one_pass(network, some) for some in samples.split(size)])
+
+    def _of_one_pass(self, network: Network, samples: torch.Tensor) -> Features:
         samples = samples.to(self._device, torch.float32)
         if self._inception is not None and network == "inception":
             return Features(self._inception.features(samples).cpu().numpy(), np.empty(0, dtype=np.int64))

@@ -27,10 +27,12 @@ from degan.metrics import measures
 from degan.metrics.custom import CustomMetrics
 from degan.metrics.metric import Metric
 from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, Statistic, WholeSet
-from degan.models.evaluating import unchanged
+from degan.models.evaluating import device_of, unchanged
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.storage.runs import metrics as table
+from degan.training import device_memory
+from degan.training.precision import for_evaluation
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
@@ -99,13 +101,15 @@ class TaskEvaluator:
         seed = spawn_seed(self._settings.seed, "evaluation")
         networks = [model for model in models if isinstance(model, nn.Module)]
         with contextlib.ExitStack() as stack:
-            stack.enter_context(seeded(seed, _device_of(networks[0]) if networks else torch.device("cpu")))
+            stack.enter_context(seeded(seed, device_of(networks[0]) if networks else torch.device("cpu")))
             stack.enter_context(libraries_seeded(seed))
             stack.enter_context(generators_seeded(seed, self._generators))
             for network in networks if isinstance(self._settings.classifier, AnyOwn) else ():
                 stack.enter_context(unchanged(network))
+                stack.enter_context(for_evaluation(self._settings.optimiser, network))
             yield
 
+    @device_memory.in_evaluation
     def rows(self, model: Model, cases: Cases, for_interval: bool = False) -> Rows:
         """A model on some cases, at least one. A metric of the user's takes the place of a built-in one of its name.
 
@@ -234,10 +238,6 @@ def _of_ratings(model: Model, cases: Cases) -> dict[str, Statistic]:
     }
 
 
-def _device_of(network: nn.Module) -> torch.device:
-    return next(network.parameters(), torch.empty(0)).device
-
-
 def _outputs(model: Model, samples: torch.Tensor) -> torch.Tensor:
     """On the CPU, whatever the device of a network is."""
-    return model(samples.to(_device_of(model)) if isinstance(model, nn.Module) else samples).detach().cpu()
+    return model(samples.to(device_of(model)) if isinstance(model, nn.Module) else samples).detach().cpu()

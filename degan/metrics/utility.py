@@ -2,7 +2,7 @@
 
 This is GAN-train of Shmelkov et al., "How good is my GAN?" (ECCV 2018). The classifier starts from random weights, so
 it needs no download and shares no features with any discriminator. Its architecture and schedule are the same for all
-data, so that results compare. It trains on the CPU in a few seconds.
+data, so that results compare. It trains in a few seconds on a CPU, and draws the same numbers on any device.
 
 All random numbers come from the `seed` argument. The global generators are neither read nor changed, so a measurement
 never changes a training in the same process.
@@ -18,6 +18,9 @@ from torch import nn
 from torch.nn import functional as F
 
 from degan.metrics.classifier import reduce
+from degan.models.evaluating import device_of
+from degan.training.moving import moved
+from degan.training.random_generators import CPU
 
 STEPS = 400
 BATCH_SIZE = 48
@@ -32,26 +35,31 @@ _INFERENCE_BATCH = 500
 Labels = torch.Tensor | np.ndarray
 
 
-def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0) -> nn.Module:
-    """The classifier after `STEPS` batches of these samples, in evaluation mode on the CPU.
+def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, device: torch.device = CPU) -> nn.Module:
+    """The classifier after `STEPS` batches of these samples, in evaluation mode.
 
     Args:
         samples: float `(n, C, H, W)` in [-1, 1], or `(n, values)`; n > 0. A side above 32 pixels is averaged down to
             32. `reduce` does the same in advance, to save memory.
         labels: integers `(n,)` below `classes`. A class may have no samples.
+        device: of the classifier; the samples go there batch by batch.
     """
     samples, targets = reduce(samples.detach().to("cpu", torch.float32)), torch.as_tensor(labels).to("cpu", torch.int64)
     if not 0 < len(samples) == len(targets):
         raise ValueError(f"expected one label for each of one or more samples, got {len(targets)} for {len(samples)}")
     random = torch.Generator().manual_seed(seed)
+    if torch.are_deterministic_algorithms_enabled():
+        # CUDA has no deterministic gradient of the adaptive pooling.
+        device = CPU
 
     with torch.inference_mode(False), torch.enable_grad():
-        network = _network(samples, classes, random)
+        network = _network(samples, classes, random).to(device)
         optimiser = torch.optim.AdamW(network.parameters(), _LEARNING_RATE, weight_decay=_WEIGHT_DECAY, fused=True)
         schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, _LEARNING_RATE, total_steps=STEPS)
         for _ in range(STEPS):
             chosen = torch.randint(len(samples), (BATCH_SIZE,), generator=random)
-            loss = F.cross_entropy(network(_shifted(samples[chosen], random)), targets[chosen])
+            batch, wanted = moved((_shifted(samples[chosen], random), targets[chosen]), device)
+            loss = F.cross_entropy(network(batch), wanted)
             optimiser.zero_grad()
             torch.autograd.backward(loss)
             optimiser.step()
@@ -62,8 +70,9 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0) ->
 @torch.no_grad()
 def predict(network: nn.Module, samples: torch.Tensor) -> np.ndarray:
     """The class of each sample, int64 `(n,)`; the samples are shaped as those of `train`."""
-    batches = samples.split(_INFERENCE_BATCH)
-    return torch.cat([network(reduce(batch.to("cpu", torch.float32))).argmax(dim=1) for batch in batches]).numpy()
+    device = device_of(network)
+    batches = (reduce(batch.to("cpu", torch.float32)).to(device) for batch in samples.split(_INFERENCE_BATCH))
+    return torch.cat([network(batch).argmax(dim=1) for batch in batches]).cpu().numpy()
 
 
 class _Standardise(nn.Module):
@@ -72,7 +81,8 @@ class _Standardise(nn.Module):
     def __init__(self, samples: torch.Tensor):
         super().__init__()
         deviation = samples.std(dim=0, correction=0)
-        self._mean, self._deviation = samples.mean(dim=0), torch.where(deviation > 0, deviation, 1.0)
+        self._mean = nn.Buffer(samples.mean(dim=0))
+        self._deviation = nn.Buffer(torch.where(deviation > 0, deviation, 1.0))
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
         return (samples - self._mean) / self._deviation
@@ -81,7 +91,7 @@ class _Standardise(nn.Module):
 def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn.Module:
     """Three strided convolutions for images, an MLP for all other samples."""
     is_image = samples.ndim == 4
-    layers: list[nn.Module] = [] if is_image else [_Standardise(samples), nn.Flatten()]
+    layers: list[nn.Module] = []
 
     # On the meta device the layers draw no initial weights from the global generator.
     with torch.device("meta"):
@@ -102,7 +112,7 @@ def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn
             bound = layer.weight[0].numel() ** -0.5
             for parameter in layer.parameters():
                 nn.init.uniform_(parameter, -bound, bound, generator=random)
-    return network
+    return network if is_image else nn.Sequential(_Standardise(samples), nn.Flatten(), *network)
 
 
 def _shifted(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:

@@ -23,7 +23,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
-from degan.training.random_generators import seeded
+from degan.training.random_generators import CPU, seeded
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # Samples of each class, within bounds for all classes together.
@@ -62,9 +62,11 @@ class UtilityEvaluator:
     Args:
         digest: of the dataset as the training has read it; "" where that is unknown.
         valid: the validation part; None without one.
+        device: of the classifier.
     """
 
-    def __init__(self, settings: Experiment, digest: str = "", valid: Source | None = None):
+    def __init__(self, settings: Experiment, digest: str = "", valid: Source | None = None, device: torch.device = CPU):
+        self._device = device
         self._settings, self._digest, self._valid = settings, digest, valid
         self._alone: weakref.WeakKeyDictionary[Shard, dict[int, nn.Module]] = weakref.WeakKeyDictionary()
 
@@ -117,7 +119,7 @@ class UtilityEvaluator:
         return np.asarray(np.concatenate(predicted) == part.labels)
 
     def _trained(self, data: Batch, seed: int) -> nn.Module:
-        return utility.train(data.samples, data.labels, len(self.test.classes), seed)
+        return utility.train(data.samples, data.labels, len(self.test.classes), seed, self._device)
 
     def _accuracies(self, name: str, network: nn.Module | None) -> list[Metric]:
         test, classes = self.test, len(self.test.classes)

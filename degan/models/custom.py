@@ -14,9 +14,10 @@ from degan import user_code
 from degan.errors import UsageError
 from degan.models import endings, input_forms, layer_modes, lightning
 from degan.models.conditional import ConditionalGenerator, LabelledDiscriminator
-from degan.models.evaluating import evaluating
+from degan.models.evaluating import device_of, evaluating
 from degan.models.input_forms import TRIED, Form
 from degan.settings.schema.models import OwnModel
+from degan.utils.device_draws import drawn_on_cpu
 
 LABELS = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
 # The attribute of a generator that has the name of its last activation.
@@ -115,7 +116,8 @@ def _for_all_classes(name: str, network: nn.Module, shape: tuple[int, ...]) -> n
     """Try a conditional network on the highest label. Raises UsageError: it was built for fewer classes."""
     classes = int(vars(network)["classes"])
     with evaluating(network), torch.no_grad():
-        inputs = torch.zeros(TRIED, *shape), torch.full((TRIED,), classes - 1)
+        device = device_of(network)
+        inputs = torch.zeros(TRIED, *shape, device=device), torch.full((TRIED,), classes - 1, device=device)
         user_code.call(f"{name} for the last of the data's {classes} classes", network, *inputs)
     return network
 
@@ -126,7 +128,7 @@ def build_classifier(sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     hint = "one logit a class" + (
         "; for other outputs, call it model" if user_code.optional("loss") is not None else ""
     )
-    samples = torch.zeros(TRIED, *sample_shape)
+    samples = torch.zeros(TRIED, *sample_shape, device=device_of(network))
     if _takes_only_integers(network, samples):
         network.register_forward_pre_hook(_as_integers)
     _try("classifier", network, samples, (TRIED, classes), hint)
@@ -191,6 +193,8 @@ def _network(name: str, key: str) -> nn.Module:
     found = user_code.made(name, key)
     if not isinstance(found, nn.Module):
         raise UsageError(f"your {name} gives a {type(found).__name__}; expected a torch.nn.Module")
+    if torch.get_default_device().type != "cpu":
+        raise UsageError("your code calls torch.set_default_device; remove that, and set device in the experiment")
     layer_modes.restore(found)
     layer_modes.remember(found)
     if layer_modes.is_all_in_eval(found):
@@ -201,8 +205,10 @@ def _network(name: str, key: str) -> nn.Module:
 
 
 def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:
-    """Call a network once, in evaluation mode, which also gives a lazy layer its shape."""
-    with evaluating(network) as seen, torch.no_grad():
+    """Call a network once on its device, in evaluation mode, which also gives a lazy layer its shape and weights."""
+    samples = samples.to(device_of(network))
+    lazy = drawn_on_cpu() if any(map(is_lazy, network.parameters())) else contextlib.nullcontext()
+    with evaluating(network) as seen, torch.no_grad(), lazy:
         if seen is None:
             raise UsageError(f"your {name} has a method `train` that returns nothing; end it with `return self`")
         found, ending = user_code.call(f"{name} for {_shape(samples)}", endings.traced, network, samples)
@@ -220,7 +226,7 @@ def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[i
         vars(network)[ENDING] = ending.name
         return
     if name == "classifier":
-        lightning.check(name, network, (samples, torch.zeros(TRIED, dtype=torch.int64)))
+        lightning.check(name, network, (samples, samples.new_zeros(TRIED, dtype=torch.int64)))
         if user_code.optional("loss") is not None or lightning.functions(network)[0] is not None:
             return  # The user's loss expects the outputs as they are.
     if warning := endings.correct(name, network, samples, found, ending):

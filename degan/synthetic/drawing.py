@@ -12,12 +12,14 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
 from degan.errors import UsageError
-from degan.models.conditional import called
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import portable
+from degan.storage.artifacts.rebuilding import generated
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import named_classes
 from degan.storage.runs.model_names import Name
+from degan.training.device import for_command
+from degan.training.random_generators import CPU
 
 # Latents, and their labels where the generator is conditional, to samples.
 Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
@@ -34,6 +36,7 @@ class Sampler:
         drawn: the classes that it has been trained on; (0,) where it is not conditional.
         data_digest: of the training data; None where the run does not record it.
         passes: the latents of a number of samples in batches, each with the function that generates from it.
+        device: of the generator; its samples come to the CPU.
     """
 
     settings: Experiment
@@ -44,13 +47,16 @@ class Sampler:
     drawn: tuple[int, ...]
     data_digest: str | None
     passes: Callable[[int, torch.Generator], Iterator[tuple[Generate, torch.Tensor]]]
+    device: torch.device = CPU
 
     @classmethod
-    def load(cls, run: Path, worker: int | None, model: Name | None = None) -> Sampler:
-        """A generator of a run; see `Saved.load`. Raises UsageError."""
+    def load(cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None) -> Sampler:
+        """A generator of a run; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
             raise UsageError(f"worker {saved.worker} has trained a classifier, which generates nothing")
+        place = for_command(device, saved.settings.device)
+        saved.move_to(place)
         mixture, is_conditional = saved.mixture, saved.settings.conditional
         owner = saved.worker if mixture is None else mixture.cell
         home = run if owner is None else run / f"w{owner}"
@@ -58,7 +64,7 @@ class Sampler:
         def passes(count: int, random: torch.Generator) -> Iterator[tuple[Generate, torch.Tensor]]:
             if mixture is None:
                 return ((saved.generate, some) for some in saved.latents(count, random))
-            return ((functools.partial(called, network), some) for network, some in mixture.passes(count, random))
+            return ((functools.partial(generated, network), some) for network, some in mixture.passes(count, random))
 
         origin = f"of worker {saved.worker} after step {saved.step}"
         if mixture is not None:
@@ -72,6 +78,7 @@ class Sampler:
             drawn=tuple(saved.drawn_classes) if is_conditional else (0,),
             data_digest=saved.data_digest,
             passes=passes,
+            device=place,
         )
 
     @torch.no_grad()

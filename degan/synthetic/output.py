@@ -145,7 +145,7 @@ def _write_dataset(path: Path, made: Samples, card: Card) -> None:
     def text() -> str:
         if card.reals is not None:
             written = Batch(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
-            card.utility = usefulness.measure(written, card.reals, len(made.classes))
+            card.utility = usefulness.measure(written, card.reals, len(made.classes), card.sampler.device)
             card.membership = membership.measure(card.sampler, card.reals, card.seed)
         return card.text()
 

@@ -10,6 +10,7 @@ import torch
 from degan.data.base import Batch
 from degan.metrics import utility
 from degan.synthetic.reals import Reals
+from degan.training.random_generators import CPU
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,7 @@ class Utility:
     real_images: int
 
 
-def measure(samples: Batch, reals: Reals, classes: int) -> Utility | None:
+def measure(samples: Batch, reals: Reals, classes: int, device: torch.device = CPU) -> Utility | None:
     """Train and test both classifiers; None unless there are two classes, and real images of the samples' classes."""
     held_out, training = (_of_classes(part, samples.labels.unique()) for part in (reals.held_out, reals.training))
     if len(samples.labels.unique()) < 2 or not len(held_out.labels) or not len(training.labels):
@@ -37,7 +38,8 @@ def measure(samples: Batch, reals: Reals, classes: int) -> Utility | None:
 
     labels = held_out.labels.numpy()
     synthetic, real = (
-        utility.predict(utility.train(*part, classes), held_out.samples) == labels for part in (samples, training)
+        utility.predict(utility.train(*part, classes, device=device), held_out.samples) == labels
+        for part in (samples, training)
     )
     return Utility(labels, synthetic, real, len(samples.labels), len(training.labels))
 

@@ -8,7 +8,7 @@ import torch
 
 from degan.data.base import Source
 from degan.settings.schema.experiment import Experiment
-from degan.training import initial_weights
+from degan.training import device_memory, initial_weights
 from degan.training.gan_pair import GanPair
 from degan.training.learner import GradientLearner
 from degan.training.task_learner import TaskLearner
@@ -30,6 +30,7 @@ def of_source(
     return build(settings, source.sample_shape, len(source.classes), worker, device, tell, source.class_names)
 
 
+@device_memory.in_building
 def build(
     settings: Experiment,
     sample_shape: tuple[int, ...],
@@ -47,7 +48,7 @@ def build(
         classes: number of classes of the data; a GAN without classes does not use this.
         worker: this worker's number.
         device: the device of the computations.
-        tell: called with a line about the weights of `init_from`.
+        tell: called with a line about the weights of `init_from`, and one about loss scaling.
         class_names: by which those weights are matched with the classes.
 
     Raises:
@@ -59,6 +60,10 @@ def build(
         learner = TaskLearner(settings, sample_shape, classes, device)
     else:
         learner = GanPair(settings, sample_shape, worker, device, classes)
+    if learner.passes.is_scaled:
+        tell(
+            "mixed precision: float16 with loss scaling; a step that overflows is skipped, as the first few usually are"
+        )
     if settings.init_from:
         tell(initial_weights.load(learner, settings, worker, class_names))
     return learner

@@ -84,7 +84,7 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
     for some in (items, shifted):
         bring_back = learner.put_aside()
         try:
-            with seeded(0, learner.device), libraries_seeded(0):
+            with seeded(0, learner.device), libraries_seeded(0), learner.passes.on_trial():
                 batch = Batch(source.collate(some), torch.zeros(len(some), dtype=torch.int64))
                 gradients.append(torch.as_tensor(learner.gradients((0, learner.size), batch)[0]).clone())
         except UsageError:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
+import os
+from collections.abc import Iterator
 
 import torch
 
 from degan.errors import UsageError
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 # Of glibc's malloc.h.
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
@@ -41,10 +46,68 @@ def pick_device(name: str, place: int = 0) -> torch.device:
         return fitting[place % len(fitting)]
     if name == "auto":
         return torch.device("cpu")
-    has = ", ".join(map(str, found)) or "no accelerator"
-    raise UsageError(
-        f"device: {name} is not available (torch {torch.__version__} finds {has}); use device: auto or cpu"
-    )
+    raise UsageError(_missing(name, "device:"))
+
+
+def _missing(name: str, key: str) -> str:
+    has = ", ".join(map(str, accelerators())) or "no accelerator"
+    return f"{key} {name} is not available (torch {torch.__version__} finds {has}); use {key} auto or cpu"
+
+
+def for_command(option: str | None, of_run: str = "auto") -> torch.device:
+    """The device of a command that uses a trained model: that of `--device`, else the run's if it is here, else auto.
+
+    Raises:
+        UsageError: the device of the option does not exist.
+    """
+    try:
+        device = pick_device(option or of_run)
+    except UsageError:
+        if option:
+            raise UsageError(_missing(option, "--device")) from None
+        device = pick_device("auto")
+    make_current(device)
+    return device
+
+
+def make_current(device: torch.device) -> None:
+    """Let `cuda` without a number mean this device in the calling thread, as in user code that calls `.cuda()`."""
+    if device.type != "cpu" and torch.accelerator.device_count() > 1:
+        torch.accelerator.set_device_index(device.index)
+
+
+@contextlib.contextmanager
+def current_for_code(name: str, place: int) -> Iterator[None]:
+    """A context for running the user's file; in it and afterwards the device of `pick_device` is the current one.
+
+    The first GPU is current anyway. So for it CUDA starts only afterwards, and the file may still choose the GPUs.
+
+    Raises:
+        UsageError: the device does not exist, or the file chooses the GPUs too late.
+    """
+    visible = os.environ.get(VISIBLE)
+    is_early = name != "cpu" and (place > 0 or ":" in name) and torch.accelerator.device_count() > 1
+    if is_early:
+        make_current(pick_device(name, place))
+    yield
+    if is_early and os.environ.get(VISIBLE) != visible:
+        raise UsageError(
+            f"your code sets {VISIBLE} after the worker has taken its GPU; set it in the shell, or set device"
+        )
+    make_current(pick_device(name, place))
+
+
+@contextlib.contextmanager
+def current_restored() -> Iterator[None]:
+    """A context after which the thread has the current device of before."""
+    if torch.accelerator.device_count() < 2:
+        yield
+        return
+    before = torch.accelerator.current_device_index()
+    try:
+        yield
+    finally:
+        torch.accelerator.set_device_index(before)
 
 
 def is_cpu(name: str) -> bool:

@@ -26,7 +26,8 @@ from degan.models.colour import with_strong_chroma
 from degan.models.conditional import called, in_passes, in_turns_of
 from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
-from degan.training import keep_local, losses
+from degan.training import device_memory, keep_local, losses
+from degan.training.accumulation import Batches, Figures, mean_over
 from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
@@ -70,7 +71,7 @@ class GanPair(GradientLearner):
             raise SettingsError("regularisation.augment: needs images, but the data has none; remove it")
         if settings.regularisation.reconstruction and len(sample_shape) != 3:
             raise SettingsError("regularisation.reconstruction: encodes images, and the data has none; set it to 0")
-        with seeded(spawn_seed(settings.seed, "weights")):
+        with seeded(spawn_seed(settings.seed, "weights"), device):
             generator, discriminator = models.pair_of(settings, tuple(sample_shape), classes)
         networks = {"generator": generator, "discriminator": discriminator}
         keep_local.check(settings, networks)
@@ -94,6 +95,8 @@ class GanPair(GradientLearner):
         self._encoder: Encoder | None = None
         self._means: ClassMeans | None = None
         self._batches = 0
+        # Between the sections of an accumulated step: its batches, and the state of the latents before them.
+        self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
         self._mixture: ClassMixture | None = None
         # The network that draws, and the tensors of the EMA from which it was made.
         self._drawing: tuple[nn.Module, list[torch.Tensor]] | None = None
@@ -140,6 +143,7 @@ class GanPair(GradientLearner):
 
     # --- one step -----------------------------------------------------------------------------
 
+    @device_memory.in_training
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         """See `Learner.gradients`; a conditional pair makes fakes of the classes of the batch.
 
@@ -147,33 +151,69 @@ class GanPair(GradientLearner):
         alternating updates the generator's gradient is against the discriminator that has just been updated,
         on the same fakes as that discriminator's update.
         """
-        networks, found = self._networks_in(section), {}
-        is_adversarial = self._batches >= self.settings.regularisation.warm_start
-        if DISCRIMINATOR in networks:
-            assert batch is not None, "the discriminator learns from data"
+        networks = self._networks_in(section)
+        assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
+        if DISCRIMINATOR not in networks and self._pending is not None:
+            found = self._generator_again(*self._pending)
+        elif isinstance(batch, Batches):
+            found = self._accumulated(networks, batch.pieces)
+        else:
+            found = self._pass(networks, batch if DISCRIMINATOR in networks else None)
+
+        for name in networks:
+            self.clip(self._trained[name])
+        self._batches += GENERATOR in networks
+        return self._answer(section, found)
+
+    @property
+    def _is_adversarial(self) -> bool:
+        return self._batches >= self.settings.regularisation.warm_start
+
+    def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> Figures:
+        """The gradients of these networks before clipping; without a batch on the fakes of the pass before."""
+        found = {}
+        if batch is not None:
             real = batch.samples.to(self.device, non_blocking=True)
             self._labels = self.labels_of(batch)
-            self._fake = self._generate_like(real)
-            if is_adversarial:
-                real, self._fake = self._projected(real, self._fake)
-                labels = self._labels, self._labels
-                found["d_loss"] = self.backward_discriminator(real, self._fake.detach(), labels=labels)
-            else:
+            with torch.set_grad_enabled(keeps_graph):
+                self._fake = self._generate_like(real)
+                if self._is_adversarial:
+                    real, self._fake = self._projected(real, self._fake)
+            if DISCRIMINATOR in networks and self._is_adversarial:
+                found["d_loss"] = self._of_discriminator(real, self._fake.detach(), None, (self._labels, self._labels))
+            elif DISCRIMINATOR in networks:
                 self.discriminator.gradient.zero_()
 
         if GENERATOR in networks:
             assert self._fake is not None, "the discriminator's section comes first"
-            if is_adversarial:
-                found["g_loss"] = self.backward_generator(self._fake, labels=self._labels, plus=self._reconstruction)
+            if self._is_adversarial:
+                found["g_loss"] = self._of_generator(self._fake, None, None, self._labels, self._reconstruction)
             elif self._reconstruction is not None:
                 self.generator.clear_gradient()
-                self._reconstruction.backward()
-                self.clip(self.generator)
+                self.passes.backward(GENERATOR, self._reconstruction, self.generator.gradients)
             if self._reconstruction is not None:
                 found["r_loss"] = self._reconstruction.detach()
             self._fake = self._reconstruction = None
-            self._batches += 1
-        return self._answer(section, found)
+        return found
+
+    def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> Figures:
+        """The mean gradients of several batches. The graphs of all their fakes would not fit, so none is kept."""
+        flats, has_generator = [self._trained[name] for name in networks], GENERATOR in networks
+        if has_generator:
+            return mean_over(pieces, flats, functools.partial(self._pass, networks))
+
+        self._pending = pieces, self._latents.get_state()
+        # The generator's own section makes the same fakes again, and updates its running statistics then.
+        before = [(group, group.statistics()) for group in (self.generator, self.generator.local)]
+        found = mean_over(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
+        for group, statistics in before:
+            group.load_statistics(statistics)
+        return found
+
+    def _generator_again(self, pieces: Sequence[Batch], latents: torch.Tensor) -> Figures:
+        self._pending = None
+        self._latents.set_state(latents)
+        return self._accumulated([GENERATOR], pieces)
 
     def _generate_like(self, real: torch.Tensor) -> torch.Tensor:
         """Fakes of the classes of a real batch; with `regularisation.reconstruction` from the latents of its images."""
@@ -195,9 +235,10 @@ class GanPair(GradientLearner):
         regularisation, heads = self.settings.regularisation, self._heads
         if heads is None or regularisation.r1_gamma or self.settings.loss == "wasserstein_gp":
             return real, fake
+        features = self.passes.forward(heads.features)
         if regularisation.augment:
-            return heads.features(self._augmented(real)), heads.features(self._augmented(fake))
-        return heads.features(real, are_cached=True), heads.features(fake)
+            return features(self._augmented(real)), features(self._augmented(fake))
+        return features(real, True), features(fake)
 
     def _augmented(self, samples: torch.Tensor) -> torch.Tensor:
         """Images as the settings change them; features are those of changed images already."""
@@ -219,6 +260,7 @@ class GanPair(GradientLearner):
         """The labels on the device, where the pair is conditional."""
         return batch.labels.to(self.device, non_blocking=True) if self.settings.conditional else None
 
+    @device_memory.in_training
     def backward_discriminator(
         self,
         real: torch.Tensor,
@@ -232,6 +274,13 @@ class GanPair(GradientLearner):
             name: of the loss; None for that of the settings.
             labels: the classes of the reals and of the fakes; None for classes in turn, or none.
         """
+        loss = self._of_discriminator(real, fake, name, labels)
+        self.clip(self.discriminator)
+        return loss
+
+    def _of_discriminator(
+        self, real: torch.Tensor, fake: torch.Tensor, name: str | None, labels: Sequence[torch.Tensor | None]
+    ) -> torch.Tensor:
         settings, name = self.settings, name or self.settings.loss
         network, on_fakes = (functools.partial(self.logits, self.discriminator, labels=some) for some in labels)
         self.discriminator.clear_gradient()
@@ -251,8 +300,7 @@ class GanPair(GradientLearner):
             loss = loss + settings.regularisation.gradient_penalty * penalty
         if weight := self._r1_weight():
             loss = loss + 0.5 * weight * losses.r1_penalty(network, real)
-        loss.backward()
-        self.clip(self.discriminator)
+        self.passes.backward(DISCRIMINATOR, loss, self.discriminator.gradients)
         return loss.detach()
 
     def _r1_weight(self) -> float:
@@ -270,6 +318,7 @@ class GanPair(GradientLearner):
         """A discriminator's logits for samples of these classes, which it sees as the settings change them."""
         return called(discriminator, self._augmented(samples), labels)
 
+    @device_memory.in_training
     def backward_generator(
         self,
         fake: torch.Tensor,
@@ -283,13 +332,24 @@ class GanPair(GradientLearner):
         Args:
             plus: a further term to minimise, which the returned loss leaves out.
         """
+        loss = self._of_generator(fake, opponent, name, labels, plus)
+        self.clip(self.generator)
+        return loss
+
+    def _of_generator(
+        self,
+        fake: torch.Tensor,
+        opponent: Flat | None,
+        name: str | None,
+        labels: torch.Tensor | None,
+        plus: torch.Tensor | None,
+    ) -> torch.Tensor:
         self.generator.clear_gradient()
         self.discriminator.freeze(True)
         try:
             seen = self.logits(opponent or self.discriminator, fake, labels)
             loss = losses.generator_loss(name or self.settings.loss, seen)
-            (loss if plus is None else loss + plus).backward()
-            self.clip(self.generator)
+            self.passes.backward(GENERATOR, loss if plus is None else loss + plus, self.generator.gradients)
         finally:
             self.discriminator.freeze(False)
         return loss.detach()
@@ -314,6 +374,7 @@ class GanPair(GradientLearner):
         """The classes that the generator has learnt."""
         return drawn_classes(self._mixture or self.ema.module, self.classes)
 
+    @device_memory.in_evaluation
     @torch.no_grad()
     def sample(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         """The EMA generator's samples, (n, *sample_shape) in [-1, 1], for latents (n, latent).
@@ -326,7 +387,8 @@ class GanPair(GradientLearner):
         labels = None if labels is None else labels.to(self.device)
         drawer = self._drawer()
         with evaluating(self.modules[AVERAGE]):
-            return in_passes(drawer, latents.to(self.device), labels, at_once(256, self.sample_shape)).cpu()
+            size = self.settings.run.evaluate_batch_size or at_once(256, self.sample_shape)
+            return in_passes(drawer, latents.to(self.device), labels, size).cpu()
 
     def _drawer(self) -> Callable[..., torch.Tensor]:
         """The network that draws: the EMA or the mixture, with class statistics where the run has them."""

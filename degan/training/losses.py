@@ -93,7 +93,7 @@ def gradient_penalty(
     if real.shape != fake.shape:
         raise ValueError(f"gradient_penalty: reals {tuple(real.shape)} and fakes {tuple(fake.shape)} must pair up")
     weights_shape = (real.shape[0],) + (1,) * (real.dim() - 1)
-    weights = torch.rand(weights_shape, generator=generator, device=generator.device).to(real)
+    weights = torch.rand(weights_shape, generator=generator, device=generator.device).to(real, non_blocking=True)
     between = torch.lerp(fake.detach(), real.detach(), weights)
     norms: torch.Tensor = _gradients(discriminator, between).norm(dim=1)
     return (norms - 1).square().mean()

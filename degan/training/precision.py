@@ -1,44 +1,117 @@
-"""Mixed precision: passes in bfloat16, with weights, gradients and answers in float32.
+"""Mixed precision: passes in bfloat16 or float16, with weights, gradients and outputs in float32.
 
-bfloat16 has the range of float32, so no gradient needs a scale. float16 would need one, on which all workers would have
-to agree in every step.
+bfloat16 has the range of float32. In float16 small gradients underflow, so the loss is scaled. A gradient is unscaled
+before anything else sees it, so each worker has its own scales, and workers may differ in their types.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.utils._pytree import tree_map_only
 
 from degan.errors import UsageError
+from degan.settings.schema.models import Optimiser
+
+HALVES = torch.bfloat16, torch.float16
+# The defaults of `torch.amp.GradScaler`.
+FIRST_SCALE, GROWTH_INTERVAL = 2.0**16, 2000
+# Without the lower limit, batches with NaN in their data would shrink the scale until every gradient is zero.
+SCALE_LIMITS = 1.0, 2.0**32
 
 
 def has_bfloat16(device: torch.device) -> bool:
     """Whether a device computes in bfloat16, and does not only emulate it: of NVIDIA's GPUs those from 8.0 on."""
+    if device.type == "mps":
+        return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     if device.type != "cuda" or torch.version.hip is not None:
         return True
     return torch.cuda.get_device_capability(device) >= (8, 0)
 
 
-def mix(network: nn.Module, device: torch.device) -> None:
-    """Compute the passes of a network in bfloat16 where torch's autocast takes this to be safe.
+def dtype_of(optimiser: Optimiser, device: torch.device) -> torch.dtype | None:
+    """The type of `optimiser.mixed_precision` on a device; None where it is off.
 
     Raises:
-        UsageError: the GPU has no bfloat16.
+        UsageError: the device does not have it.
     """
-    if not has_bfloat16(device):
-        raise UsageError(f"optimiser.mixed_precision: the GPU {device} has no bfloat16; leave it out")
-    entered: list[torch.autocast] = []
+    if not (asked := optimiser.mixed_precision):
+        return None
+    if not torch.amp.is_autocast_available(device.type):
+        raise UsageError(f"optimiser.mixed_precision: torch has no autocast for {device}; leave it out")
+    if asked != "float16" and has_bfloat16(device):
+        return torch.bfloat16
+    if asked == "bfloat16":
+        raise UsageError(f"optimiser.mixed_precision: the GPU {device} has no bfloat16; set it to true or float16")
+    return torch.float16
 
-    def enter(module: nn.Module, inputs: Any) -> None:
-        entered.append(torch.autocast(device.type, torch.bfloat16))
-        entered[-1].__enter__()
 
-    def leave(module: nn.Module, inputs: Any, output: Any) -> Any:
-        entered.pop().__exit__(None, None, None)
-        return tree_map_only(torch.Tensor, lambda one: one.float() if one.is_floating_point() else one, output)
+def autocast(device: torch.device, dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
+    """torch's autocast without its cache of weights, which goes stale if a loss changes them between two passes."""
+    return contextlib.nullcontext() if dtype is None else torch.autocast(device.type, dtype, cache_enabled=False)
 
-    network.register_forward_pre_hook(enter)
-    network.register_forward_hook(leave, always_call=True)
+
+def as_float32(outputs: Any) -> Any:
+    """Outputs of any structure, with float32 in the place of the 16-bit types."""
+    return tree_map_only(torch.Tensor, lambda one: one.float() if one.dtype in HALVES else one, outputs)
+
+
+@contextlib.contextmanager
+def _with_float32_outputs(network: nn.Module) -> Iterator[None]:
+    handle = give_float32(network)
+    try:
+        yield
+    finally:
+        if handle is not None:
+            handle.remove()
+
+
+def give_float32(network: nn.Module) -> torch.utils.hooks.RemovableHandle | None:
+    """Let calls of a network return float32, so that a loss sums in that type. TorchScript takes no hook."""
+    return None if isinstance(network, torch.jit.ScriptModule) else network.register_forward_hook(_float32_outputs)
+
+
+def _float32_outputs(network: nn.Module, inputs: Any, outputs: Any) -> Any:
+    return as_float32(outputs)
+
+
+@contextlib.contextmanager
+def for_evaluation(optimiser: Optimiser, network: nn.Module) -> Iterator[None]:
+    """Evaluation is in float32, unless the network has 16-bit tensors, such as a frozen base, and may need autocast."""
+    tensors = itertools.chain(network.parameters(), network.buffers())
+    half = next((one for one in tensors if one.dtype in HALVES), None) if optimiser.mixed_precision else None
+    if half is None:
+        yield
+        return
+    with autocast(half.device, dtype_of(optimiser, half.device)), _with_float32_outputs(network):
+        yield
+
+
+class LossScale(NamedTuple):
+    """The dynamic scale of `torch.amp.GradScaler`, updated on the device without a wait.
+
+    A gradient that has overflowed stays non-finite, so `degan.training.guard` skips its step.
+
+    Attributes:
+        factor: float32 (), a power of two.
+        streak: float32 (), the finite gradients since it has changed.
+    """
+
+    factor: torch.Tensor
+    streak: torch.Tensor
+
+    @classmethod
+    def first(cls, device: torch.device, factor: float = FIRST_SCALE) -> LossScale:
+        return cls(torch.full((), factor, device=device), torch.zeros((), device=device))
+
+    def unscale(self, gradients: Sequence[torch.Tensor]) -> LossScale:
+        """Divide the gradients in place; returns the scale for the next pass."""
+        is_finite = torch.stack([one.div_(self.factor).sum() for one in gradients]).isfinite().all()
+        streak = (self.streak + 1) * is_finite
+        factor = torch.where(streak < GROWTH_INTERVAL, self.factor, self.factor * 2)
+        return LossScale(torch.where(is_finite, factor, factor / 2).clamp(*SCALE_LIMITS), streak % GROWTH_INTERVAL)

@@ -27,12 +27,37 @@ TURN = _LOCK
 CPU = torch.device("cpu")
 
 
-def generators_of(device: torch.device) -> list[torch.Generator]:
+class _OfDevice:
+    """The global generator of an accelerator, through the functions that every backend of torch has."""
+
+    def __init__(self, device: torch.device):
+        self._device, self._backend = device, torch.get_device_module(device)
+
+    def get_state(self) -> torch.Tensor:
+        state: torch.Tensor = self._backend.get_rng_state(self._device)
+        return state
+
+    def set_state(self, state: torch.Tensor) -> None:
+        # A checkpoint may be of another kind of accelerator.
+        if state.shape == self.get_state().shape:
+            self._backend.set_rng_state(state, self._device)
+
+    def manual_seed(self, seed: int) -> None:
+        if torch.accelerator.device_count() > 1:
+            with torch.accelerator.device_index(self._device.index):
+                self._backend.manual_seed(seed)
+        else:
+            self._backend.manual_seed(seed)
+
+
+Generator = torch.Generator | _OfDevice
+
+
+def generators_of(device: torch.device) -> list[Generator]:
     """torch's global generators that networks on a device draw from: the processor's, then the GPU's if it is one."""
-    if device.type != "cuda":
+    if device.type in ("cpu", "meta"):
         return [torch.default_generator]
-    torch.cuda.init()
-    return [torch.default_generator, torch.cuda.default_generators[device.index or 0]]
+    return [torch.default_generator, _OfDevice(device)]
 
 
 @contextlib.contextmanager
@@ -53,7 +78,7 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
             exchange(generators, before)
 
 
-def exchange(generators: Sequence[torch.Generator], states: Sequence[torch.Tensor] = ()) -> list[torch.Tensor]:
+def exchange(generators: Sequence[Generator], states: Sequence[torch.Tensor] = ()) -> list[torch.Tensor]:
     """Set the state of each generator, where there are states; returns the states before."""
     before = [one.get_state() for one in generators]
     for one, state in zip(generators, states, strict=False):
@@ -71,7 +96,8 @@ class OwnGenerator:
 
     def __init__(self, seed: int, device: torch.device):
         self._generators = generators_of(device)
-        self._states = [torch.Generator(one.device).manual_seed(seed).get_state() for one in self._generators]
+        with seeded(seed, device):
+            self._states = exchange(self._generators)
         self._is_in_use = False
 
     def hold(self, learner: Any) -> None:

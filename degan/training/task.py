@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils._pytree import tree_map
 
 from degan import user_code
 from degan.data.base import Batch
@@ -24,6 +23,7 @@ from degan.errors import UsageError
 from degan.models import endings, lightning
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
+from degan.training.moving import moved
 
 # The names of a first parameter that tell the two forms apart.
 MODELS = ("model", "net", "network", "module", "m")
@@ -251,11 +251,10 @@ def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
     given = batch.samples if is_raw else batch
     if device.type == "cpu":
         return given
-
-    def moved(one: Any) -> Any:
-        if isinstance(one, torch.Tensor):
-            return one.to(device, non_blocking=True)
-        # Such as a tokeniser's BatchEncoding, or a graph.
-        return one.to(device) if hasattr(one, "to") else one
-
-    return tree_map(moved, given)
+    try:
+        return moved(given, device)
+    except TypeError as error:
+        # mps has no float64.
+        raise UsageError(
+            f"your batch cannot be moved to {device}: {error}; change your dataset or collate_fn"
+        ) from None

@@ -10,24 +10,31 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 
+from degan import user_code
 from degan.data.base import Batch
 from degan.data.shard import Shard
+from degan.errors import SettingsError, UsageError
 from degan.models import classifiers
 from degan.models.evaluating import evaluating
 from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
-from degan.training import summed
+from degan.training import device_memory, summed
+from degan.training.accumulation import Batches, Figures, mean_over
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
 from degan.training.flat import Flat
 from degan.training.frozen import Frozen
 from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
+from degan.training.precision import give_float32
 from degan.training.protocol import Counters, Metrics, Section, Step
 from degan.training.random_generators import seeded
 from degan.training.task import custom_of, on_device, task_of
 from degan.utils.seeds import spawn_seed
+
+ACCUMULATE = "remove the call; to save memory, lower data.batch_size and set optimiser.accumulate"
 
 
 class TaskLearner(GradientLearner):
@@ -49,13 +56,14 @@ class TaskLearner(GradientLearner):
     frozen: Frozen
 
     def __init__(self, settings: Experiment, sample_shape: tuple[int, ...], classes: int, device: torch.device):
-        with seeded(spawn_seed(settings.seed, "weights")):
+        with seeded(spawn_seed(settings.seed, "weights"), device):
             network = classifiers.build(settings.classifying, tuple(sample_shape), classes)
         self.settings, self.classes = settings, classes
         self.custom = custom_of(network)
         self._task = task_of(settings, network, sample_shape)
         self.losses = self._task.figures
-        self._batch: Any = None
+        self._batch: Batch | None = None
+        self._was_tried = False
 
         optimiser = settings.optimiser
         if self.custom.optimiser is not None:
@@ -66,9 +74,26 @@ class TaskLearner(GradientLearner):
         self._first.guards_frozen = False
         self.summed = summed.of_network(settings, network, self._first.local_names, self._loss_of)
         self._standardisers = self.summed if isinstance(self.summed, summed.Standardisers) else None
+        self._step = self.passes.forward(self._task.step)
+        if self.passes.dtype is not None:
+            give_float32(network)
+        self._check_optimiser()
 
     def _loss_of(self, batch: Batch) -> torch.Tensor:
-        return self._task.step(self._first.module, on_device(batch, not self.sample_shape, self.device))[0]
+        return self._step(self._first.module, on_device(batch, not self.sample_shape, self.device))[0]
+
+    def _check_optimiser(self) -> None:
+        """Refuse settings that an optimiser which makes or reads its own backward passes would get round."""
+        custom = self.custom_optimiser
+        if custom is not None and self.passes.is_scaled and (custom.needs_backward or custom.needs_closure):
+            raise SettingsError(
+                "optimiser.mixed_precision: float16 scales the loss, and your optimiser uses the backward pass itself; "
+                "use bfloat16, or leave it out"
+            )
+        if custom is not None and custom.needs_backward and self.settings.optimiser.accumulate > 1:
+            raise SettingsError(
+                "optimiser.accumulate: your optimiser reads what a single backward pass leaves; leave it out"
+            )
 
     def _make_optimisers(self) -> dict[str, Descent]:
         if self.custom.optimiser is None:
@@ -89,7 +114,7 @@ class TaskLearner(GradientLearner):
         if self.summed is not None:
             self.summed.fit(shard)
         if self.custom_optimiser is not None:
-            self.custom_optimiser.epoch_steps = shard.batches_per_epoch
+            self.custom_optimiser.epoch_steps = max(1, shard.batches_per_epoch // self.settings.optimiser.accumulate)
 
     def untrained_facts(self) -> dict[str, Any]:
         shared = [name for name in self.frozen.names if name not in self._first.local_names]
@@ -119,35 +144,74 @@ class TaskLearner(GradientLearner):
             self._standardisers.load(vectors.pop(summed.STANDARDISERS))
         super().load(vectors, counters)
 
+    @device_memory.in_training
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         """The gradient of the task's loss, and its figures by name."""
         assert batch is not None, "a task has one section"
-        self._batch = on_device(batch, not self.sample_shape, self.device)
-        figures = self._backward()
-        return self._answer(section, {} if self.has_skipped else dict(zip(self.losses, figures, strict=True)))
+        self._batch = batch
+        return self._answer(section, self._compute())
 
     def skip_step(self) -> None:
         if self.custom_optimiser is not None:
             self.custom_optimiser.taken += 1
 
     def _backward(self) -> list[torch.Tensor]:
-        """Compute the gradient on the newest batch; returns the figures, the loss first."""
+        """Compute the gradient on the newest batch again; returns the figures, the loss first."""
+        return list(self._compute().values()) or [self._first.gradient.new_zeros(())]
+
+    def _compute(self) -> Figures:
+        """Compute the gradient on the newest batch; returns the figures, none where the user's code skips it."""
+        assert self._batch is not None, "`gradients` comes first"
         flat, optimiser = self._first, self.custom_optimiser
         if optimiser is not None:
             optimiser.before_pass()
-        try:
-            figures, self.has_skipped = flat.run(self._task.step, self._batch), False
-        except SkippedBatchError:
-            flat.clear_gradient()
-            flat.has_gradient, self.has_skipped = False, True
-            return [flat.gradient.new_zeros(())]
-        # After the pass, in which user code may have called `zero_grad`.
+        if isinstance(self._batch, Batches):
+            figures = mean_over(self._batch.pieces, [flat], self._pass)
+        else:
+            figures = self._pass(self._batch)
+
+        flat.has_gradient, self.has_skipped = bool(figures), not figures
+        if figures:
+            self.clip(flat)
+            if optimiser is not None:
+                optimiser.after_pass()
+        return figures
+
+    def _pass(self, batch: Batch) -> Figures:
+        """As in a plain loop: `zero_grad`, the loss, `backward`. So a backward pass within the loss counts too."""
+        flat = self._first
         flat.clear_gradient()
-        self._task.backward(figures[0])
-        self.clip(flat)
-        if optimiser is not None:
-            optimiser.after_pass()
-        return [figure.detach().float() for figure in figures]
+        try:
+            figures = flat.run(self._step, on_device(batch, not self.sample_shape, self.device))
+        except SkippedBatchError:
+            flat.take_gradient_back()
+            flat.clear_gradient()
+            return {}
+
+        if self.custom.loss is None:
+            self.passes.backward(CLASSIFIER, figures[0], flat.gradients)
+        else:
+            self._custom_backward(figures[0])
+        return {name: figure.detach().float() for name, figure in zip(self.losses, figures, strict=True)}
+
+    def _custom_backward(self, loss: torch.Tensor) -> None:
+        """Raises UsageError: the loss has none, or does not fit the backward passes that it has made itself."""
+        flat = self._first
+        flat.take_gradient_back()
+        # Only the first pass looks, because the answer waits for the device.
+        has_own_pass = not self._was_tried and any(one.any() for one in flat.gradients)
+        self._was_tried = True
+        if has_own_pass and self.passes.is_scaled:
+            raise user_code.refusal(
+                "loss", self.custom.loss, f"calls backward, which float16 cannot scale; {ACCUMULATE}"
+            )
+        try:
+            self.passes.backward(CLASSIFIER, loss, flat.gradients, self._task.backward)
+        except UsageError as error:
+            if not has_own_pass or device_memory.cause_of(error):
+                raise
+            why = f"calls backward itself, and degan's call on its result then fails; {ACCUMULATE}"
+            raise user_code.refusal("loss", self.custom.loss, why) from None
 
     @torch.no_grad()
     def logits(self, samples: torch.Tensor) -> torch.Tensor:
@@ -159,4 +223,8 @@ class TaskLearner(GradientLearner):
     def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
         """What an evaluator makes of the network in evaluation mode."""
         with evaluating(self._first.module):
-            return self._first.run(evaluate)
+            return self._first.run(self._in_format, evaluate)
+
+    def _in_format(self, network: nn.Module, evaluate: Callable[[Any], Metrics]) -> Metrics:
+        with self.passes.channels_last.in_use():
+            return evaluate(network)

@@ -23,11 +23,10 @@ from degan.settings.peers_wording import in_degans_words
 from degan.settings.schema.data import POINTS
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
-from degan.training.device import pick_device
 from degan.training.names import is_moment
 from degan.training.protocol import Learner
 from degan.utils.command_names import as_called
-from degan.worker import capacity
+from degan.worker import capacity, device_check
 from degan.worker.sections import Section
 from degan.worker.setup import check_fit
 from launch.local import servers
@@ -56,7 +55,7 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
     needs = dispatch.needs(settings, learner)
     guess = "" if source is not None else " (estimated, because the data is not here)"
     networks = Finding("networks", OK, f"{learner.size:,} values{guess}; a worker needs {needs}")
-    findings = [_settings(settings, file), data, networks, _device(settings.device)]
+    findings = [_settings(settings, file), data, networks, device_check.finding(settings, source)]
 
     nodes = _check_nodes(settings, needs)
     here = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.workers
@@ -161,19 +160,6 @@ def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
     if found.warnings:
         return source, Finding("data", WARN, seen, "check these files; the run uses them unchanged")
     return source, Finding("data", OK, seen)
-
-
-def _device(name: str) -> Finding:
-    try:
-        device = pick_device(name)
-    except UsageError as error:
-        why, _, fix = str(error).partition("; ")
-        return Finding("device", FAIL, why, fix)
-    seen = f"auto: {device} would be used" if name == "auto" else name
-    if device.type == "cuda":
-        gpu = torch.cuda.get_device_properties(device)
-        seen += f" ({gpu.name}, {mib(gpu.total_memory)})"
-    return Finding("device", OK, seen)
 
 
 def _learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:

@@ -39,7 +39,9 @@ PLAIN_EVERY_S = 10.0
 
 def run_one(settings: Experiment, worker: int, folder: Path, resume: bool) -> None:
     """Train one worker in the calling thread. Raises RunError."""
-    with file_of(settings) as file, _signals_restored():
+    from degan.training.device import current_restored
+
+    with file_of(settings) as file, _signals_restored(), current_restored():
         if code := _work(worker, file, folder, resume, OWN_PROCESS):
             raise RunError(f"worker {worker} ended with the code {code}" + last_lines(folder, worker))
     check_trained(folder, worker)

@@ -5,7 +5,7 @@ import torch
 
 import config
 from degan.errors import UsageError
-from degan.training.device import pick_device
+from degan.training.device import for_command, pick_device
 from tests.support.devices import pretend
 
 
@@ -43,3 +43,19 @@ def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
         for name in ("auto", "cuda"):
             assert [pick_device(name, place).index for place in places] == found
         assert {pick_device("cuda:1", place).index for place in places} == {1}
+
+
+def test_a_site_takes_its_first_gpu_whatever_its_seat():
+    settings = config.load("smoke", ["peers={relay: 'redis://relay', seats: [a, b, c]}"])
+    assert [settings.place_on_host(worker) for worker in range(3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("option", "of_run", "found"), [(None, "cuda:1", 1), (None, "cuda:7", 0), (None, "mps", 0), ("cuda:1", "cpu", 1)]
+)
+def test_a_command_takes_its_option_or_the_device_of_the_run_and_makes_it_current(monkeypatch, option, of_run, found):
+    pretend(monkeypatch, "cuda", 2)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", (current := []).append)
+    assert for_command(option, of_run) == torch.device("cuda", found) and current == [found]
+    with pytest.raises(UsageError, match="--device cuda:2 is not available"):
+        for_command("cuda:2", of_run)

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from torch import nn
 
 from config import UsageError
 from degan.research.one_shot.teachers import logits_of
-from degan.training.precision import has_bfloat16, mix
+from degan.settings.schema.models import Optimiser
+from degan.training.precision import dtype_of, has_bfloat16
 
 NEW, OLD = torch.device("cuda:0"), torch.device("cuda:1")
 
@@ -26,9 +26,10 @@ def gpus(monkeypatch):
 
 def test_the_workers_own_gpu_is_asked():
     assert has_bfloat16(NEW) and has_bfloat16(torch.device("cpu")) and not has_bfloat16(OLD)
-    mix(nn.Linear(2, 2), NEW)
-    with pytest.raises(UsageError, match="the GPU cuda:1 has no bfloat16; leave it out"):
-        mix(nn.Linear(2, 2), OLD)
+    assert [dtype_of(Optimiser(mixed_precision=True), one) for one in (NEW, OLD)] == [torch.bfloat16, torch.float16]
+    assert dtype_of(Optimiser(mixed_precision="float16"), NEW) == torch.float16
+    with pytest.raises(UsageError, match="the GPU cuda:1 has no bfloat16; set it to true or float16"):
+        dtype_of(Optimiser(mixed_precision="bfloat16"), OLD)
 
 
 @pytest.mark.parametrize(("device", "is_mixed"), [(NEW, True), (OLD, False)])

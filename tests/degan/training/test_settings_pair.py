@@ -17,6 +17,7 @@ import config
 from degan.data.splits import split
 from degan.errors import DataError
 from degan.runtime.split_step import SplitStep
+from degan.runtime.training import Training
 from degan.training import losses
 from degan.training.gan_pair import GanPair
 from degan.training.optimisers import Descent
@@ -133,6 +134,14 @@ def computes_in(pair: GanPair) -> list[torch.dtype]:
     return [*set(inside), *outside]
 
 
+def batches_of_a_step(pair: GanPair) -> int:
+    batches = [unlabelled(torch.rand(4, *SHAPE))] * 9
+    training = Training(pair.settings, pair, print)
+    training.begin(batches.pop)
+    training.gradient()
+    return 9 - len(batches)
+
+
 def sees_holes(pair: GanPair) -> list[bool]:
     """Whether each batch that D sees has zeros; there are none in the reals, and none in the fakes."""
     seen = []
@@ -150,6 +159,7 @@ TRAINING: dict[str, tuple[Any, Callable[[GanPair], Any], Any]] = {
     "optimiser.ema_decay": (0.125, averaged, 0.875),
     "optimiser.clip": (1e-3, largest_norms, [1e-3, 1e-3]),
     "optimiser.mixed_precision": (True, computes_in, [torch.bfloat16, torch.float32]),
+    "optimiser.accumulate": (3, batches_of_a_step, 3),
     "regularisation.weight_clip": (0.0625, clipped, (0.0625, True)),
     "regularisation.augment": (["cutout"], sees_holes, [True] * 3),
 }

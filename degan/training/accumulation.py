@@ -1,0 +1,54 @@
+"""`optimiser.accumulate`: one step takes several batches, one after the other, and the mean of their gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from degan.data.base import Batch
+from degan.training.flat import Flat
+
+Figures = dict[str, torch.Tensor]
+
+
+class Batches(Batch):
+    """The batches of one step. As a `Batch` it has the samples of all; of a raw dataset a list of the collated ones."""
+
+    pieces: Sequence[Batch]
+
+    @classmethod
+    def of(cls, pieces: Sequence[Batch], is_raw: bool) -> Batches:
+        samples, labels = zip(*pieces, strict=True)
+        whole = cls(list(samples) if is_raw else torch.cat(samples), torch.cat(labels))  # type: ignore[arg-type]
+        whole.pieces = pieces
+        return whole
+
+
+def accumulating(next_batch: Callable[[], Batch] | None, count: int, is_raw: bool) -> Callable[[], Batch] | None:
+    """The function that gives the data of a step, which is `count` batches."""
+    if next_batch is None or count == 1:
+        return next_batch
+    return lambda: Batches.of([next_batch() for _ in range(count)], is_raw)
+
+
+def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], Figures]) -> Figures:
+    """Leave the mean gradient of the batches in the networks; returns the means of the figures.
+
+    Args:
+        compute: puts the gradient of one batch there; a batch without figures is skipped.
+    """
+    gradients = [gradient for flat in flats for gradient in flat.gradients]
+    # Apart from the gradients, which user code may set to zero in each pass.
+    sums, found = [torch.zeros_like(one) for one in gradients], []
+    for piece in pieces:
+        if figures := compute(piece):
+            found.append(figures)
+            for total, gradient in zip(sums, gradients, strict=True):
+                total.add_(gradient)
+    if not found:
+        return {}
+
+    for total, gradient in zip(sums, gradients, strict=True):
+        torch.div(total, len(found), out=gradient)
+    return {name: torch.stack([one[name] for one in found]).mean() for name in found[0]}

@@ -1,0 +1,62 @@
+"""Weights that their author has put into a channels-last memory format have it in every pass.
+
+The learner's vector has all tensors in row-major order, whatever their format: checkpoints, peers and algorithms rely
+on that. So such a weight and its gradient have a second memory, which takes the vector's place while the networks
+compute.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+FORMATS = {4: torch.channels_last, 5: torch.channels_last_3d}
+
+
+class ChannelsLast:
+    """The channels-last weights of some networks; false where they have none.
+
+    Args:
+        networks: on their device, before their parameters become views of a vector.
+    """
+
+    def __init__(self, networks: Iterable[nn.Module]):
+        parameters = [one for network in networks for one in network.parameters() if one.requires_grad]
+        self._memories = {
+            one: (torch.empty_like(one.data), torch.empty_like(one.data))
+            for one in parameters
+            if _is_channels_last(one)
+        }
+
+    def __bool__(self) -> bool:
+        return bool(self._memories)
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """A context in which these weights and their gradients have the format. What is written to them stays."""
+        views = {parameter: (parameter.data, parameter.grad) for parameter in self._memories}
+        for parameter, (values, gradient) in self._memories.items():
+            parameter.data = values.copy_(parameter.data)
+            if parameter.grad is not None:
+                parameter.grad = gradient.copy_(parameter.grad).detach()
+        try:
+            yield
+        finally:
+            for parameter, (values, view) in views.items():
+                # `Flat` refuses another shape.
+                if parameter.shape == values.shape:
+                    found, parameter.grad = parameter.grad, None
+                    parameter.data = values.copy_(parameter.data)
+                    parameter.grad = found if found is None or view is None else view.copy_(found.detach())
+
+
+def _is_channels_last(weight: torch.Tensor) -> bool:
+    if is_lazy(weight) or weight.dim() not in FORMATS:
+        return False
+    # A 1 x 1 kernel is contiguous in both formats, and only its strides tell them apart.
+    row_major = torch.empty(weight.shape, device="meta").stride()
+    return weight.is_contiguous(memory_format=FORMATS[weight.dim()]) and weight.stride() != row_major

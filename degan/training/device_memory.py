@@ -1,0 +1,80 @@
+"""The memory of an accelerator: which setting helps where it runs out, and how a process gives it back."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import gc
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+import torch
+from torch import nn
+
+from degan.errors import DeviceMemoryError, UsageError
+from degan.models.evaluating import device_of
+
+SHARED = "if several workers share the GPU, start fewer"
+BUILDING = f"use a smaller model, freeze a part of it, or set device: cpu; {SHARED}"
+TRAINING = (
+    "lower data.batch_size (and raise optimiser.accumulate by the same factor), or set optimiser.mixed_precision; "
+    + SHARED
+)
+EVALUATING = "lower run.evaluate_batch_size"
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+def cause_of(error: BaseException) -> str:
+    """The beginning of torch's message, if a device has run out of memory, also within user code; else ""."""
+    if isinstance(error, DeviceMemoryError):
+        return ""
+    found = error.__context__ if isinstance(error, UsageError) else error
+    # Not every backend raises torch.OutOfMemoryError.
+    if not isinstance(found, RuntimeError) or "out of memory" not in str(found):
+        return ""
+    return ". ".join(str(found).splitlines()[0].split(". ")[:3]).rstrip(".")
+
+
+def explained(doing: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
+    """Let a function raise DeviceMemoryError, which names the fix, where a device runs out of memory."""
+
+    def decorate(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+        @functools.wraps(function)
+        def call(*arguments: Arguments.args, **named: Arguments.kwargs) -> Result:
+            try:
+                return function(*arguments, **named)
+            except (RuntimeError, UsageError) as error:
+                if not (cause := cause_of(error)):
+                    raise
+            # Outside the handler, so that the frames with the tensors are released.
+            raise DeviceMemoryError(f"the device ran out of memory while {doing} ({cause}); {fix}")
+
+        return call
+
+    return decorate
+
+
+in_building = explained("building the networks", BUILDING)
+in_training = explained("training", TRAINING)
+in_evaluation = explained("evaluating", EVALUATING)
+
+
+def parked(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
+    """A network of the CPU as it is; another one moves there, and the result makes copies of it on its device."""
+    device = device_of(network)
+    if device.type == "cpu":
+        return network
+    network.cpu()
+    return lambda: copy.deepcopy(network).to(device)
+
+
+def release() -> None:
+    """Give back the device memory that no tensor needs any more; nothing in a process that has used no device."""
+    kind = torch.accelerator.current_accelerator()
+    module = None if kind is None else torch.get_device_module(kind)
+    if module is not None and getattr(module, "is_initialized", module.is_available)():
+        # Learners have reference cycles.
+        gc.collect()
+        getattr(module, "empty_cache", torch.accelerator.empty_cache)()

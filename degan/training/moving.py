@@ -1,0 +1,55 @@
+"""A batch of any structure on a device."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Mapping, MutableMapping
+from typing import Any
+
+import torch
+
+
+def moved(value: Any, device: torch.device) -> Any:
+    """The value with all its tensors on the device, in containers of the same types; nobody waits for the copies."""
+    if isinstance(value, torch.Tensor):
+        return value.to(device, non_blocking=True)
+    if callable(getattr(value, "to", None)):
+        # Such as a tokeniser's BatchEncoding, a graph, or a PackedSequence, which keeps a tensor on the CPU.
+        result = value.to(device)
+        return value if result is None else result
+    if isinstance(value, tuple | list):
+        items = [moved(one, device) for one in value]
+        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
+    if isinstance(value, MutableMapping):
+        return _of_mapping(value, device)
+    if isinstance(value, Mapping):
+        entries = {key: moved(one, device) for key, one in value.items()}
+        try:
+            return type(value)(entries)  # type: ignore[call-arg]
+        except TypeError:
+            return entries
+    return _of_object(value, device)
+
+
+def _of_mapping(value: MutableMapping[Any, Any], device: torch.device) -> Any:
+    result = copy.copy(value)
+    for key, one in value.items():
+        result[key] = moved(one, device)
+    return result
+
+
+def _of_object(value: Any, device: torch.device) -> Any:
+    """A copy of a dataclass, or of another object that has tensors as attributes; anything else itself."""
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
+        attributes = {name: getattr(value, name) for name in names} | getattr(value, "__dict__", {})
+    else:
+        attributes = dict(getattr(value, "__dict__", {}))
+        if not any(isinstance(one, torch.Tensor) for one in attributes.values()):
+            return value
+    result = copy.copy(value)
+    for name, one in attributes.items():
+        # A dataclass may be frozen.
+        object.__setattr__(result, name, moved(one, device))
+    return result

@@ -1,0 +1,100 @@
+"""How a learner runs its forward and backward passes: in which precision, and with which memory format."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+
+from degan.settings.schema.models import Optimiser
+from degan.training import precision
+from degan.training.channels_last import ChannelsLast
+from degan.training.precision import LossScale
+
+# In a checkpoint, before the name of a scale.
+SCALE = "loss_scale."
+
+Result = TypeVar("Result")
+
+
+class Passes:
+    """The passes of some networks. Without mixed precision and channels-last weights they are torch's own.
+
+    Args:
+        networks: as of `ChannelsLast`.
+
+    Attributes:
+        dtype: of autocast; None for none.
+        is_scaled: whether losses are scaled.
+
+    Raises:
+        UsageError: the device does not have the precision.
+    """
+
+    def __init__(self, networks: Sequence[nn.Module], optimiser: Optimiser, device: torch.device):
+        self.dtype = precision.dtype_of(optimiser, device)
+        self.is_scaled = self.dtype == torch.float16
+        self.channels_last = ChannelsLast(networks)
+        self._device = device
+        self._is_plain = not self.is_scaled and not self.channels_last
+        self._scales: dict[str, LossScale] = {}
+        self._first_scale = precision.FIRST_SCALE
+
+    def forward(self, function: Callable[..., Result]) -> Callable[..., Result]:
+        """A function that makes forward passes, as the training calls it; its results are float32."""
+        if self.dtype is None and not self.channels_last:
+            return function
+
+        def covered(*arguments: Any) -> Result:
+            with self.channels_last.in_use(), precision.autocast(self._device, self.dtype):
+                result = function(*arguments)
+            return result if self.dtype is None else precision.as_float32(result)
+
+        return covered
+
+    def backward(
+        self,
+        name: str,
+        loss: torch.Tensor,
+        gradients: Sequence[torch.Tensor],
+        run: Callable[[torch.Tensor], object] = torch.Tensor.backward,
+    ) -> None:
+        """The backward pass of a loss.
+
+        Args:
+            name: of the loss's scale.
+            gradients: all that the pass adds to; zeros so far where losses are scaled.
+            run: makes the pass.
+        """
+        if self._is_plain:
+            run(loss)
+            return
+        with self.channels_last.in_use():
+            if not self.is_scaled:
+                run(loss)
+                return
+            scale = self._scales.get(name) or LossScale.first(self._device, self._first_scale)
+            run(loss * scale.factor)
+        self._scales = self._scales | {name: scale.unscale(gradients)}
+
+    @contextlib.contextmanager
+    def on_trial(self) -> Iterator[None]:
+        """A context for passes that only try the networks: no scale lets a gradient overflow, and none changes."""
+        before = self._scales, self._first_scale
+        self._scales, self._first_scale = {}, 1.0
+        try:
+            yield
+        finally:
+            self._scales, self._first_scale = before
+
+    def state(self) -> dict[str, torch.Tensor]:
+        """The loss scales by name, on the device; copies."""
+        return {SCALE + name: torch.stack(scale) for name, scale in self._scales.items()}
+
+    def load(self, state: Mapping[str, torch.Tensor]) -> None:
+        """The inverse of `state`, among other tensors; a scale that is missing begins again."""
+        found = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
+        self._scales = {name: LossScale(*one.to(self._device)) for name, one in found.items() if self.is_scaled}

@@ -1,0 +1,84 @@
+"""torch's process-wide flags, handed from the caller of `degan.train` to the workers that are processes.
+
+A worker imports the caller's file, and so misses what that sets behind `if __name__ == "__main__":`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+VARIABLE = "DEGAN_TORCH_FLAGS"
+# Below `torch.backends`. Each `fp32_precision` comes after the older flags and the parents that overwrite it.
+ATTRIBUTES = (
+    *(f"cudnn.{name}" for name in ("enabled", "benchmark", "benchmark_limit", "deterministic", "allow_tf32")),
+    *(f"cuda.matmul.allow_{name}" for name in ("fp16_reduced_precision_reduction", "bf16_reduced_precision_reduction")),
+    *("cuda.matmul.allow_fp16_accumulation", "mkldnn.enabled", "mkldnn.deterministic"),
+    *("opt_einsum.enabled", "opt_einsum.strategy", "fp32_precision"),
+    *(f"{name}.fp32_precision" for name in ("cudnn", "cudnn.conv", "cudnn.rnn", "cuda.matmul")),
+    *(f"{name}.fp32_precision" for name in ("mkldnn", "mkldnn.conv", "mkldnn.rnn", "mkldnn.matmul")),
+)
+ATTENTION = "flash", "mem_efficient", "math", "cudnn"
+
+
+class _Flag(NamedTuple):
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+def _flags() -> dict[str, _Flag]:
+    import torch
+
+    cuda, mha = torch.backends.cuda, torch.backends.mha
+    found = {
+        "matmul_precision": _Flag(torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
+        "deterministic": _Flag(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
+        "anomaly": _Flag(torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
+        "mha.fastpath": _Flag(mha.get_fastpath_enabled, mha.set_fastpath_enabled),
+    }
+    for name in ATTENTION:
+        found[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))
+    for path in ATTRIBUTES:
+        *owners, name = path.split(".")
+        owner = functools.reduce(getattr, owners, torch.backends)
+        found[path] = _Flag(functools.partial(getattr, owner, name), functools.partial(setattr, owner, name))
+    return found
+
+
+def values() -> dict[str, Any]:
+    """The flags of this process by name."""
+    found = {}
+    for name, flag in _flags().items():
+        # torch refuses to read an older flag of TF32 after a newer one was set.
+        with contextlib.suppress(RuntimeError, AttributeError):
+            found[name] = flag.get()
+    return found
+
+
+@contextlib.contextmanager
+def handed_on() -> Iterator[None]:
+    """A context whose new processes find the flags of this one in their environment."""
+    if "torch" not in sys.modules or VARIABLE in os.environ:
+        yield
+        return
+    os.environ[VARIABLE] = json.dumps(values())
+    try:
+        yield
+    finally:
+        del os.environ[VARIABLE]
+
+
+def take_over() -> None:
+    """Set the flags that were handed on, if any."""
+    if VARIABLE not in os.environ:
+        return
+    flags = _flags()
+    for name, value in json.loads(os.environ[VARIABLE]).items():
+        # Setting a flag to the value that it has would still mix the two interfaces of TF32.
+        if name in flags and values().get(name) != value:
+            flags[name].set(value)

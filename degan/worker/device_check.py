@@ -1,0 +1,92 @@
+"""The doctor's finding about the device: one training step of the experiment on it."""
+
+from __future__ import annotations
+
+import math
+import time
+
+import numpy as np
+import torch
+
+from degan.data.base import Source
+from degan.data.shard import Shard
+from degan.errors import UsageError
+from degan.settings import Experiment
+from degan.training import build, device_memory, grad_scalers
+from degan.training.accumulation import Batches
+from degan.training.device import accelerators, make_current, pick_device
+from degan.training.random_generators import seeded
+from peers.bus.redis.complaints import printable
+from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
+
+# The samples to which the networks adapt; all would take minutes.
+MOST_SAMPLES = 256
+
+
+def finding(settings: Experiment, source: Source | None) -> Finding:
+    """Which device the first worker of this host takes, and whether a step runs there.
+
+    Args:
+        source: the training data; None where it is not here, or where degan does not take the steps.
+    """
+    try:
+        device = pick_device(settings.device)
+    except UsageError as error:
+        why, _, fix = str(error).partition("; ")
+        return Finding("device", FAIL, why, fix)
+    seen = f"auto: {device} would be used" if settings.device == "auto" else settings.device
+    try:
+        seen += _about(device)
+        if source is None:
+            return Finding("device", OK, f"{seen}; no step was tried")
+        with seeded(settings.seed, device):
+            step_s, is_finite = _step(settings, source, device)
+    except (UsageError, RuntimeError, TypeError) as error:
+        # Such as a torch without kernels for this GPU, or an operation that the backend lacks.
+        why, _, fix = printable(str(error).strip().partition("\n")[0]).partition("; ")
+        return Finding("device", FAIL, f"{seen}; a step fails: {why}", fix or _fix(device))
+    finally:
+        device_memory.release()
+
+    seen += f"; a first step took {step_s:.2g} s"
+    if device.type == "cuda":
+        seen += f" and {mib(torch.cuda.max_memory_allocated(device))}"
+    if not is_finite:
+        return Finding("device", WARN, f"{seen}, and its gradient is not finite", "check the data and the loss")
+    if settings.device == "auto" and device.type == "cpu" and (others := accelerators()):
+        seen += f"; set device: {others[0].type} for this host's accelerator"
+    return Finding("device", OK, seen)
+
+
+def _about(device: torch.device) -> str:
+    if device.type != "cuda":
+        return ""
+    gpu = torch.cuda.get_device_properties(device)
+    return f" ({gpu.name}, {mib(gpu.total_memory)})"
+
+
+def _fix(device: torch.device) -> str:
+    return "correct this" if device.type == "cpu" else "correct this, check torch and the driver, or set device: cpu"
+
+
+@device_memory.in_training
+def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
+    """The time of a gradient and an optimiser step, and whether the gradient is finite."""
+    make_current(device)
+    learner = build.of_source(settings, source, 0, device)
+    size = settings.data.batch_size
+    some = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MOST_SAMPLES)]
+    shard = Shard(source, some, settings.seed, 0, size)
+    learner.adapt_to(shard)
+    batch, whole = shard.next_batch(), (0, learner.size)
+    if settings.optimiser.accumulate > 1:
+        batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
+
+    began_s = time.perf_counter()
+    with learner.passes.on_trial(), grad_scalers.refused():
+        gradient, _ = learner.gradients(whole, batch)
+    if not learner.has_skipped:
+        learner.apply(whole, gradient)
+    # Waits for the device.
+    is_finite = math.isfinite(float(gradient.sum()))
+    return time.perf_counter() - began_s, is_finite

@@ -1,0 +1,238 @@
+"""Every mode, task and command on an accelerator: the results of the CPU, with few waits and bytes."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import config
+from degan.cli import evaluate, export, generate, predict
+from degan.metrics import utility
+from degan.runtime.training import Training
+from degan.worker import doctor
+from degan.worker.setup import Setup
+from tests.golden import cases, runs
+from tests.support import tasks
+from tests.support.devices import REAL, assert_same, counted, on_device
+
+SMALL = "model.hidden=8", "model.latent=4", "model.image_size=8", "run.steps=3", *cases.QUIET
+CLASSIFIER = "model=null", "classifier={name: mlp, hidden: 8, image_size: 8}"
+MODES = {
+    "local": ("smoke", "mode.name=local", "mode.updates=alternating", "optimiser.accumulate=2"),
+    "parameters": ("smoke", "mode.slack=0", "conditional=true"),
+    "gradients": ("smoke", "mode.slack=0", "mode.exchange=gradients", "keep_local=[discriminator]"),
+    "federated": ("smoke-flgan", "mode.local_steps=2", "mode.optimiser_state=average", "mode.fraction=1"),
+    "multi_discriminator": ("smoke-mdgan", "mode.state_every=2"),
+    "gossip": ("smoke", "mode.name=gossip", "mode.slack=0", "mode.codec=int8"),
+    "cellular": ("smoke", "mode.name=cellular", "mode.slack=0", "mode.batches=1", "mode.fitness_samples=16"),
+}
+
+
+def results_of(settings, out):
+    """The final tensors of all workers."""
+    runs.live(settings, out)
+    files = sorted(out.glob(f"w*/checkpoints/{settings.run.steps:06}/model.safetensors"))
+    assert len(files) == settings.workers
+    return [load_file(file) for file in files]
+
+
+@pytest.mark.parametrize("name", MODES)
+@on_device
+def test_each_mode_gives_the_weights_of_the_cpu(device, name, tmp_path):
+    experiment, *changes = MODES[name]
+    on_cpu, settings = (
+        config.load(experiment, [*changes, *SMALL, "peers=2", f"device={one}"]) for one in ("cpu", device)
+    )
+    expected = results_of(on_cpu, tmp_path / "cpu")
+    with counted() as counts:
+        assert_same(results_of(settings, tmp_path / "device"), expected)
+    assert counts["kernels"] > 500
+
+
+TASKS = {
+    "gan": ("smoke", "mode.name=local", *SMALL),
+    "scaled gan": ("smoke", "mode.name=local", *SMALL, "optimiser.mixed_precision=float16"),
+    "penalised gan": ("smoke", "mode.name=local", *SMALL, "loss=wasserstein_gp", "regularisation.r1_gamma=1"),
+    "classifier": ("smoke", "mode.name=local", *SMALL[3:], *CLASSIFIER),
+    "accumulating": ("smoke", "mode.name=local", *SMALL[3:], *CLASSIFIER, "optimiser.accumulate=3"),
+    "clipping": ("smoke", "mode.name=local", *SMALL[3:], *CLASSIFIER, "optimiser.clip=1"),
+}
+
+
+def set_up(name, device):
+    if name == "custom":
+        return tasks.set_up({"device": str(device)}, metrics=tasks.metrics)
+    if name == "custom optimiser":
+        return tasks.set_up(
+            {"device": str(device)}, optimiser=lambda parameters: torch.optim.SGD(parameters, 0.01, 0.9)
+        )
+    experiment, *changes = TASKS[name]
+    return Setup.build(config.load(experiment, [*changes, f"device={device}"]), 0)
+
+
+def step(setup, training):
+    training.begin(setup.shard.next_batch)
+    training.train()
+    training.end()
+
+
+@pytest.mark.parametrize(
+    ("name", "most_bytes"),
+    [
+        # 16 samples of 64 values, with their latents or labels; 8 samples of 5 values.
+        ("gan", 16 * 4 * (64 + 4)),
+        ("scaled gan", 16 * 4 * (64 + 4)),
+        ("penalised gan", 16 * 4 * (64 + 4 + 1)),
+        ("classifier", 16 * (4 * 64 + 8)),
+        ("accumulating", 3 * 16 * (4 * 64 + 8)),
+        ("clipping", 16 * (4 * 64 + 8)),
+        ("custom", 8 * 4 * 5),
+        ("custom optimiser", 8 * 4 * 5),
+    ],
+)
+@on_device
+def test_a_local_step_waits_once_and_copies_its_batch_and_its_figures(device, name, most_bytes):
+    weights = []
+    for one in ("cpu", device):
+        setup = set_up(name, one)
+        training = Training(setup.settings, setup.learner, print)
+        with setup.learner.passes.on_trial():
+            step(setup, training)
+            with counted() as counts:
+                step(setup, training)
+        weights.append(torch.from_numpy(setup.learner.parameters((0, setup.learner.size))))
+
+    assert counts["wait"] == 1 and 0 < counts["bytes_to_host"] <= 16 and 0 < counts["bytes_to_device"] <= most_bytes
+    if name in ("scaled gan", "penalised gan"):
+        # Autocast has other rules on each device, and a device's own thread orders a second derivative differently.
+        torch.testing.assert_close(*weights, rtol=0, atol=1e-3)
+    else:
+        assert_same(*weights)
+
+
+@pytest.mark.parametrize("name", ["classifier", "custom"])
+@on_device
+def test_a_task_has_the_metrics_of_the_cpu(device, name):
+    found = []
+    for one in ("cpu", device):
+        setup = tasks.train(set_up(name, one), 3)
+        metrics = setup.learner.measure(setup.evaluator.evaluate)
+        found.append({metric.name: metric.value for metric in metrics if isinstance(metric.value, float)})
+    assert len(found[0]) > 1
+    assert_same(*found)
+
+
+def output_of(main, *words):
+    with contextlib.redirect_stdout(io.StringIO()) as stream:
+        assert main([str(word) for word in words]) == 0
+    return stream.getvalue()
+
+
+def run_of(folder, *changes):
+    settings = config.load("smoke", ["mode.name=local", "peers=1", *changes])
+    runs.live(settings, folder)
+    (folder / "experiment.yaml").write_text(config.dump(settings))
+    return folder
+
+
+@on_device
+def test_generate_uses_the_device_and_waits_for_its_samples_alone(device, tmp_path):
+    run, found = run_of(tmp_path / "run", *SMALL, "conditional=true", f"device={device}"), []
+    for words in (["--device", "cpu"], []):
+        with counted() as counts:
+            output_of(generate.main, run, "--count", 300, "--out", tmp_path / "made.npz", *words)
+        found.append(np.load(tmp_path / "made.npz")["images"].astype(int))
+        assert counts["bytes_to_host"] // 1000 == (0 if words else 300 * 64 * 4 // 1000)
+    assert np.abs(found[0] - found[1]).max() <= bool(REAL)
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ((*SMALL[3:], *CLASSIFIER), ()),
+        (
+            (*SMALL[3:], *CLASSIFIER, "data.validation=0.2", "peers=2", "mode.name=gossip"),
+            ("--baseline", "--set", "run.personal=true"),
+        ),
+        ((*SMALL, "data.name=gaussian-ring", "run.evaluate_samples=64"), ()),
+    ],
+)
+@on_device
+def test_evaluate_uses_the_device(device, changes, words, tmp_path):
+    run, found = run_of(tmp_path / "run", *changes), []
+    for name in ("cpu", device):
+        with counted() as counts:
+            lines = output_of(evaluate.main, run, "--json", "--device", name, *words).splitlines()
+        found.append([value for line in lines if isinstance(value := json.loads(line)["value"], float)])
+        assert bool(counts["kernels"]) == (name == device)
+    assert found[0]
+    assert found[1] == pytest.approx(found[0], rel=0.05 if REAL else 0, abs=0.01 if REAL else 0, nan_ok=True)
+
+
+@on_device
+def test_predict_uses_the_device_of_the_run_and_export_needs_none(device, tmp_path):
+    run = run_of(tmp_path / "run", *SMALL[3:], *CLASSIFIER, f"device={device}")
+    np.savez(tmp_path / "new.npz", images=np.random.default_rng(0).integers(256, size=(5, 8, 8), dtype=np.uint8))
+    with counted() as counts:
+        output_of(export.main, run, "--out", tmp_path / "model.safetensors")
+        output_of(
+            predict.main,
+            tmp_path / "model.safetensors",
+            tmp_path / "new.npz",
+            "--out",
+            tmp_path / "cpu.npz",
+            "--device",
+            "cpu",
+        )
+    assert not counts["kernels"]
+
+    with counted() as counts:
+        output_of(predict.main, run, tmp_path / "new.npz", "--out", tmp_path / "device.npz")
+    assert counts["bytes_to_host"] == 5 * 10 * 4
+    assert_same(*(np.load(tmp_path / f"{name}.npz")["probabilities"] for name in ("device", "cpu")))
+
+
+@pytest.mark.parametrize("shape", [(1, 16, 16), (5,)])
+@on_device
+def test_the_utility_classifier_trains_on_the_device_without_a_wait_in_its_steps(device, shape):
+    samples, labels, waits = torch.rand(60, *shape), torch.arange(60) % 3, []
+    for steps in (5, 10):
+        pytest.MonkeyPatch().setattr(utility, "STEPS", steps)
+        with counted() as counts:
+            network = utility.train(samples, labels, 3, device=device)
+        waits.append(counts["wait"])
+    assert waits[0] == waits[1] and next(network.parameters()).device == device
+    assert_same(network(samples.to(device)), utility.train(samples, labels, 3)(samples))
+    assert utility.predict(network, samples).shape == (60,)
+
+
+@on_device
+def test_the_doctor_takes_a_step_on_the_device(device, tmp_path):
+    def finding(*words):
+        with contextlib.redirect_stdout(io.StringIO()) as stream:
+            doctor.main(["smoke", "--json", "--out", str(tmp_path), "--set", f"device={device}", *words])
+        return stream.getvalue()
+
+    with counted() as counts:
+        assert "a first step took" in finding()
+    assert counts["kernels"] > 100
+
+    (tmp_path / "my.py").write_text(ON_THE_CPU_ALONE)
+    assert "a step fails" in finding("--code", str(tmp_path / "my.py"), "--set", "model=null")
+
+
+ON_THE_CPU_ALONE = """
+import torch
+
+def classifier():
+    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LazyLinear(10))
+
+def loss(outputs, targets):
+    return torch.nn.functional.cross_entropy(outputs * torch.ones(10), targets)
+"""

@@ -1,0 +1,32 @@
+"""Mutants of precision, accumulation and the use of a device."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Mutant
+
+PASSES = "tests/degan/training/test_passes.py::"
+FIRST_RUN = "tests/degan/test_first_run_on_device.py::"
+
+MUTANTS = (
+    Mutant(
+        "the gradient of a scaled loss stays scaled",
+        "degan/training/precision.py",
+        "one.div_(self.factor).sum()",
+        "one.sum()",
+        f"{PASSES}test_mixed_precision_is_autocast_and_a_grad_scaler_around_the_whole_loss",
+    ),
+    Mutant(
+        "accumulated gradients are summed",
+        "degan/training/accumulation.py",
+        "torch.div(total, len(found), out=gradient)",
+        "gradient.copy_(total)",
+        f"{PASSES}test_accumulated_batches_are_one_large_batch",
+    ),
+    Mutant(
+        "initial weights are drawn on the device",
+        "degan/user_code.py",
+        "with libraries_seeded(SEED), drawn_on_cpu():",
+        "with libraries_seeded(SEED):",
+        f"{FIRST_RUN}test_networks_that_are_made_on_the_device_train_to_the_weights_of_the_cpu",
+    ),
+)
