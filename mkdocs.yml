@@ -46,6 +46,7 @@ nav:
           - Classifiers: classifiers.md
           - Custom models: own-code.md
           - Your own loop: own-loop.md
+          - GPUs: gpu.md
           - Examples: examples.md
           - Your own training loop: averaging.md
       - Using a run:

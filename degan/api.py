@@ -30,11 +30,13 @@ from degan.errors import RunError, UsageError
 from degan.settings.algorithms import Own, of_class, own_defaults, plain
 from degan.settings.code_option import TASK, is_task
 from degan.settings.loading import FILE
+from degan.settings.schema.data import OF_FILES
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.user_code import SyncPoint
+from degan.utils import backend_flags
 from degan.utils.command_names import as_arguments, called_as
 from degan.utils.logs import LOG
 from degan.utils.paths import run_folder
@@ -47,6 +49,11 @@ __all__ = ["Run", "RunError", "SyncPoint", "UsageError", "join", "load", "train"
 log = logging.getLogger(__name__)
 
 NETWORKS = "generator", "discriminator", "classifier", "model"
+# The settings of the block `data` that say where a dataset is and what it has.
+OF_A_DATASET = (
+    *("root", "download", "classes", "channels", "size", "window", "plane", "extra_images", "label_map"),
+    *OF_FILES,
+)
 # Copies of more frozen parameters than this would be a run's peak of memory.
 LARGE_BASE_BYTES = 50 * 10**6
 # By run folder, the custom networks with which this process has trained or loaded it.
@@ -74,7 +81,7 @@ class Run:
         *,
         worker: int | None = None,
         model: str | None = None,
-        device: str = "auto",
+        device: str | None = None,
         window: Sequence[float] | None = None,
         as_samples: bool = False,
         code: str | Path | None = None,
@@ -173,11 +180,12 @@ def train(
     settings = degan.settings.build(values, own=algorithms)
     folder = _folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
-    with _naming_arguments():
+    with _naming_arguments(), _device_released():
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
         elif processes and (code := _code_of(parts)) is not None:
-            _launch(settings, folder, code, resume)
+            with backend_flags.handed_on():
+                _launch(settings, folder, code, resume)
         else:
             in_process.run_all(settings, folder, resume)
     networks = _NETWORKS_OF[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
@@ -188,8 +196,21 @@ def train(
     for replaced in [run for run in _BUILT if run.folder.resolve() == folder.resolve()]:
         del _BUILT[replaced]
     run = Run(folder)
-    _BUILT[run] = _built(networks, settings.seed)
+    with _device_released():
+        _BUILT[run] = _built(networks, settings.seed)
     return run
+
+
+@contextlib.contextmanager
+def _device_released() -> Iterator[None]:
+    """A context after which this process keeps no device memory of its own tensors."""
+    try:
+        yield
+    finally:
+        if "torch" in sys.modules:
+            from degan.training import device_memory
+
+            device_memory.release()
 
 
 def join(
@@ -221,7 +242,7 @@ def join(
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
     mine = [f"{name}={value}" for name, value in settings.items()]
     own_file, data = (None if one is None else str(one) for one in (code, root))
-    with called_as("degan"):
+    with called_as("degan"), backend_flags.handed_on():
         ended = joining.run(str(invitation), data, str(folder), mine, own_file, Output())
     if ended:
         raise RunError(f"{invited.site} has left the study with the code {ended}" + last_lines(folder, invited.worker))
@@ -292,6 +313,7 @@ def _built(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """
     if not networks:
         return {}
+    from degan.training.device_memory import parked
     from degan.training.random_generators import seeded
 
     try:
@@ -301,7 +323,7 @@ def _built(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
             if sum(one.nbytes for one in frozen) > LARGE_BASE_BYTES:
                 return {}
             with user_code.using(built):
-                return {name: user_code.made(name, name) for name in built}
+                return {name: parked(user_code.made(name, name)) for name in built}
     except UsageError:
         return {}
 
@@ -331,14 +353,14 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
         block = _block(values.get("classifier"), ("image_size",)) | {"name": "task"}
         values = {**values, "classifier": block, "model": None}
     if "dataset" in parts:
-        values = {**values, "data": _block(values.get("data"), _kept_data(values.get("data") or {}))}
+        values = {**values, "data": _own_data(values.get("data") or {})}
     return values
 
 
-def _kept_data(data: Mapping[str, Any]) -> tuple[str, ...]:
-    """The data settings that also hold for the user's dataset; a root and patients may be those of another one."""
-    of_own = ("root", "group_by") if data.get("name", "own") == "own" else ()
-    return "split", "batch_size", "num_workers", "prefetch_factor", "validation", *of_own
+def _own_data(data: Mapping[str, Any]) -> dict[str, Any]:
+    """The block `data` for the user's dataset. What describes another one goes; the rest is checked as in a file."""
+    of_other = () if data.get("name", "own") == "own" else OF_A_DATASET
+    return {**{key: value for key, value in data.items() if key not in of_other}, "name": "own"}
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:
@@ -366,7 +388,12 @@ def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
 
 
 def _block(before: Any, kept: tuple[str, ...]) -> dict[str, Any]:
-    return {"name": "own", **{key: value for key, value in (before or {}).items() if key in kept}}
+    """The block of a custom network. The settings of a built-in one that it replaces go without a warning."""
+    before = before or {}
+    dropped = [key for key in before if key not in (*kept, "name")]
+    if dropped and before.get("name", "own") in ("own", "task"):
+        log.warning("your network takes only %s from the settings; remove %s", " and ".join(kept), ", ".join(dropped))
+    return {"name": "own", **{key: value for key, value in before.items() if key in kept}}
 
 
 # --- the workers ----------------------------------------------------------------------------------

@@ -55,6 +55,10 @@ class DivergedError(UsageError):
     """The gradients of a worker are not finite any more."""
 
 
+class DeviceMemoryError(UsageError):
+    """An accelerator has run out of memory."""
+
+
 class CacheError(UsageError):
     """The cache folder (`$DEGAN_CACHE` or `~/.cache/degan`) cannot be used."""
 

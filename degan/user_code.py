@@ -395,6 +395,8 @@ def made(name: str, key: str) -> Any:
     """A new object of a part: what its function returns, or a copy of the object itself. Raises UsageError."""
     import torch
 
+    from degan.utils.device_draws import drawn_on_cpu
+
     given = part(name, key)
     if isinstance(given, torch.nn.Module):
         for module in given.modules():
@@ -404,7 +406,7 @@ def made(name: str, key: str) -> Any:
                     vars(module)[attribute] = one.detach()
         return call(name, copy.deepcopy, given)
     # The caller has seeded torch's generator.
-    with libraries_seeded(SEED):
+    with libraries_seeded(SEED), drawn_on_cpu():
         return call(name, given)
 
 
@@ -450,7 +452,9 @@ def same_numbers() -> Iterator[None]:
     """A context in which all global generators begin at one seed; their states are restored afterwards."""
     import torch
 
-    with libraries_seeded(SEED), torch.random.fork_rng(devices=[]):
+    from degan.utils.device_draws import drawn_on_cpu
+
+    with libraries_seeded(SEED), torch.random.fork_rng(devices=[]), drawn_on_cpu():
         torch.default_generator.manual_seed(SEED)
         yield
 

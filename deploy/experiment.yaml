@@ -53,6 +53,7 @@ optimiser:
   warm_up: 0
   clip: 0.0
   mixed_precision: false
+  accumulate: 1
   weight_decay: null
   momentum: 0.0
   lr_scale: 1.0

@@ -50,8 +50,9 @@ EXPLANATIONS: dict[str, str] = {
         "How long a worker waits for Redis and its peers at the start, and for a lost peer when it is isolated."
     ),
     "device": (
-        "Where the networks are trained: `auto`, `cpu`, `cuda` or `cuda:1`. `auto` and `cuda` assign a host's GPUs "
-        "to its workers in turn."
+        "Where the networks are trained: `cpu`, or any accelerator that torch has, such as `cuda`, `cuda:1`, `mps` or "
+        "`xpu`. `auto` is `cuda` if there is one. Without a number a host's GPUs go to its workers in turn. See "
+        "[GPUs](gpu.md)."
     ),
     "conditional": ("Condition the generator and the discriminator on the class label. See [GANs](gans.md)."),
     "class_statistics": (
@@ -205,7 +206,12 @@ EXPLANATIONS: dict[str, str] = {
     "optimiser.warm_up": "Steps of learning rate warm-up.",
     "optimiser.clip": "Clips each network's gradient to this norm at each worker. 0: no clipping.",
     "optimiser.mixed_precision": (
-        "The networks compute in bfloat16 where that is safe; their weights stay float32. Faster on a GPU."
+        "The forward passes and the loss run under autocast; the weights stay float32. `true` is `bfloat16` where the "
+        "device has it, else `float16`, with loss scaling. See [GPUs](gpu.md#memory-and-precision)."
+    ),
+    "optimiser.accumulate": (
+        "Batches of `data.batch_size` in one step, which applies the mean of their gradients. Not in "
+        "`multi_discriminator` and `cellular`."
     ),
     "optimiser.ema_decay": "Decay of the EMA of the generator's weights. Evaluations and samples use the EMA.",
     # modes
@@ -538,7 +544,7 @@ EXPLANATIONS: dict[str, str] = {
         "test set for a classifier."
     ),
     "run.evaluate_batch_size": (
-        "Batch size of a classifier's or a custom model's evaluation. Without a value: `data.batch_size`. It changes "
+        "Batch size of the evaluation. Without a value: `data.batch_size`, and up to 256 for a GAN. It changes "
         "no metric, and each site decides for itself."
     ),
     "run.patience": (

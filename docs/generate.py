@@ -46,7 +46,7 @@ PATTERNS = {
     "security.study": "1 to 64 letters, digits, `.`, `_`, `-`",
     "security.inputs": "1 to 64 letters, digits, `.`, `_`, `-`",
     "privacy.identities": "fingerprints",
-    "device": "`auto`, `cpu`, `cuda`, `cuda:N`",
+    "device": "`auto`, `cpu`, `KIND`, `KIND:N`",
     "model.projected.features": "`owner/model`",
     "classifier.pretrained.features": "`owner/model`",
 }

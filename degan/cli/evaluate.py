@@ -7,7 +7,7 @@ import argparse
 from degan import user_code
 from degan.errors import UsageError
 from degan.storage.runs import model_names
-from degan.utils import console
+from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
@@ -19,6 +19,7 @@ def _parser() -> console.Parser:
     parser = console.Parser(prog="python -m degan.evaluate", description="Evaluate a run's newest checkpoints.")
     parser.add_argument("run", metavar="RUN", help="a run folder, or a file of degan export")
     user_code.add_option(parser)
+    device_option.add_option(parser)
     parser.add_argument("--worker", type=int, metavar="N", help="only this worker (default: all)")
     parser.add_argument(
         "--mean", action="store_true", help="evaluate the mean of all workers' weights, and their distance"

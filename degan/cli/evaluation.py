@@ -46,7 +46,7 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.verdict import Verdict
-from degan.training.device import pick_device
+from degan.training.device import for_command
 
 
 def evaluate(arguments: argparse.Namespace) -> int:
@@ -127,7 +127,8 @@ class _Bench:
                 settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
             )
         self.settings, self._arguments = settings, arguments
-        self._evaluator = evaluator_of(settings, arguments.inception)
+        self._device = _device(settings, arguments)
+        self._evaluator = evaluator_of(settings, arguments.inception, self._device)
         self._has_utility = _check_utility(settings, saved.settings)
         self._shard_of = _shards(settings)
         self._cases = self._cases_of(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
@@ -185,6 +186,7 @@ class _Bench:
 
     def measure(self, saved: Saved) -> list[Metric]:
         evaluator, arguments, is_external = self._evaluator, self._arguments, self.settings.data.is_external
+        saved.move_to(self._device)
         if isinstance(evaluator, TaskEvaluator):
             return evaluator.evaluate(saved.network, self._cases)
         metrics = saved.measure(evaluator.evaluate, torch.Generator().manual_seed(arguments.seed))
@@ -195,6 +197,12 @@ class _Bench:
         return [
             one for one in metrics if not (is_external and (parse(one.name).is_floor or kind_of(one.name) == COPIES))
         ]
+
+
+def _device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:
+    """`--set device=` is as binding as `--device`. Raises UsageError: that device is not here."""
+    is_set = any(one.startswith("device=") for one in arguments.set)
+    return for_command(arguments.device or (settings.device if is_set else None), settings.device)
 
 
 def _counted(cases: Cases) -> str:
@@ -264,7 +272,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
             raise UsageError(f"--baseline needs the settings of the training; leave {key} as it was")
 
     verdicts, is_writable = {}, True
-    for worker, verdict in _judge(run, settings, arguments.worker):
+    for worker, verdict in _judge(run, settings, arguments.worker, _device(settings, arguments)):
         verdicts[worker] = verdict
         if arguments.json:
             value = verdict.overall and verdict.overall.difference
@@ -282,7 +290,9 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
     return 0
 
 
-def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -> Iterator[tuple[int, Verdict]]:
+def _judge(
+    run: Path, settings: degan.settings.Experiment, chosen: int | None, device: torch.device
+) -> Iterator[tuple[int, Verdict]]:
     """Each worker and the verdict on its newest checkpoint. Raises UsageError: none was trained on the data here."""
 
     first = Saved.load(run, chosen)
@@ -297,7 +307,11 @@ def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -
             settings, is_read = settings.at_site(worker), True
             data = prepare(settings.data)
             held_out.check(settings, data)
-            shard_of, utility, accuracy = _shards(settings), UtilityEvaluator(settings), TaskEvaluator(settings)
+            shard_of, utility, accuracy = (
+                _shards(settings),
+                UtilityEvaluator(settings, device=device),
+                TaskEvaluator(settings),
+            )
         saved, home = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
         if saved.data_digest not in (None, data.digest):
             elsewhere.append(f"worker {worker} was trained on other data: {saved.data_summary}")
@@ -310,11 +324,12 @@ def _judge(run: Path, settings: degan.settings.Experiment, chosen: int | None) -
             continue
 
         _warn(f"computing the verdict of worker {worker} at step {saved.step:,}")
+        saved.move_to(device)
         judge = baseline.Judge(settings, worker, home, saved.step, shard)
         if settings.classifier is None:
             yield worker, judge.of_generator(_conditional(saved), utility)
         else:
-            yield worker, judge.of_task(saved.network, accuracy, pick_device(settings.device))
+            yield worker, judge.of_task(saved.network, accuracy, device)
 
     fix = "a verdict needs the worker's own data (--set data.root=...)"
     if len(elsewhere) == len(workers):
@@ -346,13 +361,16 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     else:
         mixtures = mixture.of_cells(run)
     settings = settings.at_site(arguments.worker or 0)
-    evaluator = evaluator_of(settings, arguments.inception)
+    device = _device(settings, arguments)
+    evaluator = evaluator_of(settings, arguments.inception, device)
     has_utility = _check_utility(settings, mixtures[0].settings)
 
     def conditional(one: mixture.Mixture) -> Conditional:
         return Conditional(range(evaluator.classes), lambda *wanted: torch.cat(list(one.batches(*wanted))))
 
     for one in mixtures:
+        for network in one.networks:
+            network.to(device)
         metrics = one.measure(evaluator, torch.Generator().manual_seed(arguments.seed))
         if has_utility and isinstance(evaluator, Evaluator):
             metrics += evaluator.evaluate_utility(conditional(one), None, arguments.seed)

@@ -16,7 +16,7 @@ from degan import user_code
 from degan.errors import UsageError
 from degan.settings.loading import FILE
 from degan.storage.runs import model_names
-from degan.utils import console
+from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
@@ -28,6 +28,7 @@ def _parser() -> console.Parser:
     parser = console.Parser(prog="python -m degan.generate", description="Generate samples from a trained generator.")
     parser.add_argument("run", metavar="RUN", help="a run folder, or a file of degan export")
     user_code.add_option(parser)
+    device_option.add_option(parser)
     parser.add_argument(
         "--worker", type=int, metavar="N", help="use this worker's generator (default: the first that has one)"
     )
@@ -57,7 +58,7 @@ def _generate(words: argparse.Namespace) -> int:
     from degan.synthetic.output import Request, write
 
     run = Path(words.run)
-    sampler = Sampler.load(run, words.worker if words.cell is None else words.cell, words.model)
+    sampler = Sampler.load(run, words.worker if words.cell is None else words.cell, words.model, words.device)
     request = Request(
         path=Path(words.out),
         kind="dataset" if words.dataset else kind,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from degan import user_code
 from degan.storage.runs import model_names
-from degan.utils import console
+from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
@@ -33,7 +33,7 @@ def _parser() -> console.Parser:
         "--worker", type=int, metavar="N", help="use this worker's model (default: the first that has one)"
     )
     model_names.add_option(parser)
-    parser.add_argument("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1, ... (default: auto)")
+    device_option.add_option(parser)
     parser.add_argument(
         "--window",
         type=float,

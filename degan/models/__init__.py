@@ -19,10 +19,12 @@ from torch.nn.utils.parametrize import is_parametrized
 from degan.errors import SettingsError
 from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, projected, resnet, size
 from degan.models.conditional import ConditionalDiscriminator, ConditionalGenerator, LabelledDiscriminator
+from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of
 from degan.models.weights import WEIGHTED
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyModel, OwnModel
+from degan.utils.device_draws import drawn_on_cpu
 
 __all__ = ["build", "latent_of", "pair_of"]
 
@@ -99,20 +101,23 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
             discriminator.tell_classes(classes)
             _add_class_parts(settings, generator, sample_shape, classes)
         return generator, discriminator
+    # A custom network may be on a device; what is added here follows it.
+    devices = device_of(generator), device_of(discriminator)
     if settings.regularisation.spectral_norm:
         for name, layer in list(discriminator.named_modules()):
             if isinstance(layer, WEIGHTED):
                 if "weight" not in layer._parameters and not is_parametrized(layer, "weight"):
                     why = f"layer {name} of your discriminator has a norm of its own already"
                     raise SettingsError(f"regularisation.spectral_norm: {why}; leave one of the two out")
-                spectral_norm(layer)
+                with drawn_on_cpu():
+                    spectral_norm(layer)
     if settings.conditional:
         if not (isinstance(generator, ConditionalGenerator) and generator.encoding):
             generator = ConditionalGenerator(generator, latent_of(generator, settings.gan.latent), classes)
         if not isinstance(discriminator, LabelledDiscriminator):
             discriminator = ConditionalDiscriminator(discriminator, tuple(sample_shape), classes)
         _add_class_parts(settings, generator, sample_shape, classes)
-    return generator, discriminator
+    return generator.to(devices[0]), discriminator.to(devices[1])
 
 
 def _add_class_parts(

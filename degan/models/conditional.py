@@ -23,7 +23,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from degan.models.evaluating import evaluating
+from degan.models.evaluating import device_of, evaluating
 from degan.models.weights import WEIGHTED
 
 # How a custom network takes labels: int64 (batch,) or (batch, 1); one-hot (batch, classes); or one-hot maps
@@ -140,7 +140,7 @@ class ConditionalDiscriminator(nn.Module):
         last = [layer for layer in network.modules() if isinstance(layer, WEIGHTED)][-1]
         last.register_forward_pre_hook(self._keep)
         with evaluating(network), torch.no_grad():
-            network(torch.zeros(1, *sample_shape))
+            network(torch.zeros(1, *sample_shape, device=device_of(network)))
         assert self._features is not None, "the last layer is a part of the pass"
         self.directions: nn.Embedding = nn.Embedding(classes, self._features.numel())
         # At the start the class says nothing yet.

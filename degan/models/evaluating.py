@@ -17,6 +17,12 @@ from torch import nn
 _MOST_FROZEN_BYTES = 2**29
 
 
+def device_of(network: nn.Module) -> torch.device:
+    """Where a network takes its inputs: at its first parameter."""
+    first = next(network.parameters(), None)
+    return torch.device("cpu") if first is None else first.device
+
+
 @contextlib.contextmanager
 def evaluating(network: nn.Module) -> Iterator[nn.Module]:
     """The network in evaluation mode; afterwards it is as before."""

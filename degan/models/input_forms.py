@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from degan.models.conditional import ENCODINGS, encoded
-from degan.models.evaluating import evaluating
+from degan.models.evaluating import device_of, evaluating
 
 TRIED = 2
 LATENT = "_degan_latent"
@@ -50,9 +50,9 @@ def find(network: nn.Module, shapes: Sequence[tuple[int, ...]], classes: int) ->
 
 
 def _runs(network: nn.Module, form: Form, classes: int) -> bool:
-    inputs = [torch.zeros(TRIED, *form.shape)]
+    inputs = [torch.zeros(TRIED, *form.shape, device=device_of(network))]
     if form.encoding is not None:
-        inputs.append(encoded(form.encoding, torch.zeros(TRIED, dtype=torch.int64), classes, inputs[0]))
+        inputs.append(encoded(form.encoding, inputs[0].new_zeros(TRIED, dtype=torch.int64), classes, inputs[0]))
     try:
         with evaluating(network), torch.no_grad():
             return len(network(*inputs)) == TRIED

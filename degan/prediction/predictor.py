@@ -30,8 +30,8 @@ from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved, check_no_choice
 from degan.storage.runs import model_names
 from degan.storage.runs.model_names import Name
-from degan.training import task
-from degan.training.device import pick_device
+from degan.training import device_memory, task
+from degan.training.device import for_command
 from degan.training.random_generators import CPU
 
 PROBABILITIES = "probabilities"
@@ -45,21 +45,22 @@ Answers = dict[str, np.ndarray]
 class Predictor:
     """A network on its device. An ONNX file takes its inputs on the CPU, whatever its device is."""
 
+    @device_memory.explained("loading the model", "add --device cpu")
     def __init__(self, described: Description, network: nn.Module, device: torch.device) -> None:
         self.described, self._network, self._device = described, network.to(device), device
         self._settings = described.experiment()
         self._has_tried_labels = False
 
     @classmethod
-    def load(cls, path: Path, worker: int | None, model: Name | None, device_name: str) -> Predictor:
+    def load(cls, path: Path, worker: int | None, model: Name | None, device_name: str | None) -> Predictor:
         """The model of a run folder or of an export. Raises UsageError: there is none, or it predicts nothing."""
-        if not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", device_name):
+        if device_name is not None and not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", device_name):
             raise UsageError(f"--device {device_name}: expected auto, cpu, or an accelerator such as cuda or cuda:1")
-        device = pick_device(device_name)
+        device = for_command(device_name, "auto" if model_file.is_file(path) else settings_of(path).device)
         network: nn.Module
         if model_file.is_onnx(path):
             check_no_choice(path, worker, model)
-            is_usable = device_name != "auto" or OnnxNetwork.can_use(device)
+            is_usable = device_name not in (None, "auto") or OnnxNetwork.can_use(device)
             network = graph = OnnxNetwork(path, device if is_usable else CPU)
             described, device = graph.described, CPU
         else:
@@ -105,6 +106,7 @@ class Predictor:
         found = inspect.signature(self._network.forward).parameters.values()
         return [one for one in found if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
 
+    @device_memory.explained("predicting", "add --device cpu")
     @torch.no_grad()
     def answers(self, samples: Sequence[Any]) -> Answers:
         """A classifier's `probabilities`, or any other model's `named_outputs`. Raises UsageError."""

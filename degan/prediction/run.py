@@ -49,7 +49,7 @@ class Request:
     out: Path | None = None
     worker: int | None = None
     name: Name | None = None
-    device: str = "auto"
+    device: str | None = None
     window: Sequence[float] | None = None
     as_samples: bool = False
 

@@ -144,13 +144,15 @@ def _fit(
     if 0 in due:
         best.offer(0)
     training = Training(msgspec.structs.replace(settings, mode=Local()), learner, lambda line: None)
-    for batch in range(1, batches + 1):
-        progress((batch - 1) / batches)
+    at_once = settings.optimiser.accumulate
+    for done in range(0, batches, at_once):
+        batch = min(done + at_once, batches)
+        progress(done / batches)
         learner.scale_rates(rate(batch))
         training.begin(shard.next_batch)
         training.train()
         training.end()
-        if batch in due:
+        if not due.isdisjoint(range(done + 1, batch + 1)):
             best.offer(batch)
     best.bring_back()
     return best.batches

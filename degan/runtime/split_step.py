@@ -6,6 +6,8 @@ fakes, its feedback, and the generator propagates that back.
 
 from __future__ import annotations
 
+import functools
+
 import numpy as np
 import torch
 
@@ -14,6 +16,10 @@ from degan.models.conditional import called
 from degan.training import losses
 from degan.training.flat import to_numpy
 from degan.training.gan_pair import GanPair
+from degan.training.names import GENERATOR
+
+# The name of its loss scale.
+FEEDBACK = "feedback"
 
 
 class SplitStep:
@@ -54,7 +60,9 @@ class SplitStep:
         try:
             logits = pair.logits(pair.discriminator, samples, self._on_device(labels))
             loss = losses.generator_loss(pair.settings.loss, logits)
-            (gradient,) = torch.autograd.grad(loss, samples)
+            # Adding to a negative zero changes no bit.
+            gradient = samples.grad = torch.full_like(samples, -0.0)
+            pair.passes.backward(FEEDBACK, loss, [gradient], functools.partial(torch.Tensor.backward, inputs=[samples]))
         finally:
             pair.discriminator.freeze(False)
         return to_numpy(gradient), float(loss.detach())
@@ -63,6 +71,11 @@ class SplitStep:
         """G's gradient: the feedbacks to fakes of `make_fakes`, propagated back through G."""
         pair = self._pair
         pair.generator.clear_gradient()
-        torch.autograd.backward(fakes, [torch.from_numpy(feedback).to(pair.device) for feedback in feedbacks])
+        pairs = zip(fakes, feedbacks, strict=True)
+        # The gradient of this sum at each fake is its feedback.
+        total = torch.stack(
+            [(fake * torch.from_numpy(feedback).to(pair.device)).sum() for fake, feedback in pairs]
+        ).sum()
+        pair.passes.backward(GENERATOR, total, pair.generator.gradients)
         pair.clip(pair.generator)
         return to_numpy(pair.generator.gradient)

@@ -14,6 +14,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training import grad_scalers
 from degan.training.protocol import Learner, Step
 from degan.training.task_learner import TaskLearner
 
@@ -35,7 +36,8 @@ def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvalua
     bring_back = learner.put_aside()
     try:
         if learner.custom.loss is not None:
-            _check_loss(learner, shard.rewound())
+            with learner.passes.on_trial(), grad_scalers.refused():
+                _check_loss(learner, shard.rewound())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
         run = learner.settings.run

@@ -25,6 +25,7 @@ from degan.runtime.variances import Variances
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
 from degan.training import names
+from degan.training.accumulation import accumulating
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import LARGEST, NonFiniteGuard
@@ -93,6 +94,7 @@ class Training:
         self.writes = Writes(log)
         self._next_batch: Callable[[], Batch] | None = None
         self.losses: dict[str, float] = {}
+        self._accumulate = settings.optimiser.accumulate
         self.noted: set[str] = set()
         self._notes: dict[str, float] = {}
         self.taken: Counter[Section] = Counter()
@@ -101,7 +103,7 @@ class Training:
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
-        self._next_batch, self._batch = next_batch, None
+        self._next_batch, self._batch = accumulating(next_batch, self._accumulate, not self.sample_shape), None
         self.losses, self.taken, self.is_fresh = {}, Counter(), False
         self._notes = {}
 

@@ -54,6 +54,7 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "optimiser.weight_decay": None,
     "optimiser.momentum": 0.0,
     "optimiser.lr_scale": 1.0,
+    "optimiser.accumulate": 1,
     "data.classes": [],
     "data.channels": None,
     "data.size": None,

@@ -171,6 +171,7 @@ class Flat(Group):
     Attributes:
         local: the group of these.
         has_gradient: whether a backward pass has begun since the last step of the local parameters.
+        calling: calls the module with its inputs; a learner adds its precision here.
         guards_frozen: whether `lent` copies the frozen parameters, to undo a change; they may be very large.
 
     Raises:
@@ -193,6 +194,7 @@ class Flat(Group):
         self._saved = self._saved_shapes()
         self._has_trained = self.has_gradient = False
         self.guards_frozen = True
+        self.calling: Callable[..., Any] = operator.call
 
         statistics = [path for path, one in module.named_buffers() if self._is_statistic(path, one)]
         shared = [one for path, one in parameters.items() if path not in local]
@@ -251,7 +253,7 @@ class Flat(Group):
     # --- trained parameters -----------------------------------------------------------------------
 
     def __call__(self, *inputs: torch.Tensor | None) -> torch.Tensor:
-        outputs: torch.Tensor = self.run(operator.call, *inputs)
+        outputs: torch.Tensor = self.run(self.calling, *inputs)
         return outputs
 
     def run(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -321,6 +323,21 @@ class Flat(Group):
         for place in self._places:
             # `module.zero_grad()` leaves none.
             if place.parameter.grad is None:
+                place.parameter.grad = place.gradient.detach()
+
+    @property
+    def gradients(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """The gradients of the shared and of the local parameters."""
+        return self.gradient, self.local.gradient
+
+    def take_gradient_back(self) -> None:
+        """Make views of all gradients again, after user code that may have called `zero_grad` and `backward`."""
+        for place in self._places:
+            found = place.parameter.grad
+            if found is None or found.is_sparse or found.data_ptr() != place.gradient.data_ptr():
+                place.gradient.zero_()
+                if found is not None:
+                    place.gradient.add_(found.detach())
                 place.parameter.grad = place.gradient.detach()
 
     def freeze(self, is_frozen: bool) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -29,7 +30,7 @@ from degan.training.flat import Flat, Group, count, to_numpy
 from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
-from degan.training.precision import mix
+from degan.training.passes import Passes
 from degan.training.protocol import Counters, Learner, Section, State, Step, Vectors
 from degan.training.random_generators import exchange, generators_of, seeded
 from degan.training.transfers import copy_into
@@ -73,6 +74,7 @@ class GradientLearner(Learner):
         keep_local: patterns of the tensors that stay at this worker.
 
     Attributes:
+        passes: runs the forward and backward passes.
         local_size: the number of trainable parameters that are local.
 
     Raises:
@@ -103,14 +105,13 @@ class GradientLearner(Learner):
         if self._is_near:
             _check_memory(self.size + self.local_size, optimiser)
         self._values, self._gradient = (torch.zeros(self.size, device=device) for _ in range(2))
+        self.passes = Passes([module.to(device) for module in networks.values()], optimiser, device)
         views = zip(networks.items(), self._values.split(sizes), self._gradient.split(sizes), strict=True)
         self._trained = {
-            name: Flat(module.to(device), values, gradient, name, local[name])
-            for (name, module), values, gradient in views
+            name: Flat(module, values, gradient, name, local[name]) for (name, module), values, gradient in views
         }
-        if optimiser.mixed_precision:
-            for flat in self._trained.values():
-                mix(flat.module, device)
+        for flat in self._trained.values():
+            flat.calling = self.passes.forward(operator.call)
         self.local_networks = [name for name, flat in self._trained.items() if flat.is_empty]
         self._flats = dict(self._trained)
         if average is not None:
@@ -507,12 +508,13 @@ class GradientLearner(Learner):
         }
 
     def local_state(self) -> tuple[State, Counters]:
-        """For a checkpoint: the moments of the local tensors' optimisers, on the CPU, and their counters."""
+        """For a checkpoint: the local tensors' optimiser state and the loss scales, on the CPU; and the counters."""
         moments = {
             f"{name}.{moment}": vector.cpu().clone()
             for name, optimiser in self._local_optimisers.items()
             for moment, vector in optimiser.moments.items()
         }
+        moments |= {name: scale.cpu() for name, scale in self.passes.state().items()}
         counters = {name: optimiser.steps for name, optimiser in self._local_optimisers.items()}
         has_average = AVERAGE in self._flats and self.is_personal
         return moments, counters | ({LOCAL_APPLIED: self._local_applied} if has_average else {})
@@ -524,6 +526,7 @@ class GradientLearner(Learner):
             for moment, vector in optimiser.moments.items():
                 vector.copy_(moments[f"{name}.{moment}"])
         self._local_applied = int(counters.get(LOCAL_APPLIED, 0))
+        self.passes.load(moments)
 
     @property
     def _local_optimisers(self) -> dict[str, Descent]:
@@ -545,7 +548,7 @@ class GradientLearner(Learner):
             if buffer is not None
         ]
         optimisers, share, applied = self._optimisers, self._share, (self._applied, self._local_applied)
-        generators = self.random_state()
+        generators, scales = self.random_state(), self.passes.state()
 
         def bring_back() -> None:
             for group, kept in zip(self._groups, values, strict=True):
@@ -557,6 +560,7 @@ class GradientLearner(Learner):
                 module._buffers[key] = kept.clone()
             self._optimisers, self._share = optimisers, share
             self._applied, self._local_applied = applied
+            self.passes.load(scales)
             self.load_random_state(generators)
 
         return bring_back

@@ -120,6 +120,9 @@ def why_not_forked(before: Container[int]) -> str:
 
     if torch.cuda.is_initialized():
         return "has used CUDA"
+    kind = torch.accelerator.current_accelerator()
+    if kind is not None and getattr(torch.get_device_module(kind), "is_initialized", lambda: False)():
+        return f"has used the device {kind.type}"
     gc.collect()
     # LMDB keeps a table of its readers, which forks would share.
     if any(os.readlink(f"{FOLDER}/{number}").endswith(("/lock.mdb", "-lock")) for number in descriptors()):

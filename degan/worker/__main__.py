@@ -106,12 +106,17 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code
+    from degan.training.device import current_for_code
+    from degan.utils import backend_flags
     from degan.worker.incarnation import Incarnation
 
-    if origin.settings is None:
-        user_code.use(arguments.code)
+    # A script chooses its device itself.
+    with current_for_code("cpu" if is_script else settings.device, settings.place_on_host(number)):
+        if origin.settings is None:
+            user_code.use(arguments.code)
     if origin.settings is None and not is_script:
         user_code.check_used(settings)
+    backend_flags.take_over()
     settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
     if is_script:

@@ -30,8 +30,8 @@ from degan.settings import code_option
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build
-from degan.training.device import pick_device
-from degan.utils import console
+from degan.training.device import make_current, pick_device
+from degan.utils import backend_flags, console
 from degan.utils.logs import Log, Screen
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
@@ -136,6 +136,7 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
     trackers.check(settings)
     user_code.use(code)
     user_code.check_used(settings)
+    backend_flags.take_over()
 
     sites = []
     for worker in range(len(settings.data.site_roots) or 1):
@@ -152,6 +153,7 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     """Try the user's functions on the first worker's device, as a worker does that is no fork."""
     device = pick_device(settings.device, 0)
+    make_current(device)
     learner = build.of_source(settings, source, 0, device)
     shard = Shard(source, np.arange(len(source)), settings.seed, 0, settings.data.batch_size)
     if not isinstance(settings.classifier, Pretrained):

@@ -156,8 +156,8 @@ MUTANTS = (
     Mutant(
         "generate in training mode",
         "degan/storage/artifacts/rebuilding.py",
-        "(network, latent).eval()",
-        "(network, latent).train()",
+        "(network, latent).cpu().eval()",
+        "(network, latent).cpu().train()",
         GENERATED,
     ),
     Mutant("the best checkpoint is the worst", CHECKPOINTS, "return min(scores,", "return max(scores,", GENERATED),

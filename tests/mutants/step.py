@@ -140,8 +140,8 @@ MUTANTS = (
     Mutant(
         "G's pass keeps its graph",
         PAIR,
-        "loss + plus).backward()",
-        "loss + plus).backward(retain_graph=True)",
+        "loss + plus, self.generator.gradients)",
+        "loss + plus, self.generator.gradients, lambda one: one.backward(retain_graph=True))",
         STEP,
         harmless="what is computed stays the same; the graph is freed with the fakes, a line later",
     ),
@@ -214,8 +214,8 @@ MUTANTS = (
     Mutant(
         "a classifier forgets to clear its gradient",
         CLASSIFIER,
-        "        flat.clear_gradient()\n        self._task",
-        "        self._task",
+        "        flat.clear_gradient()\n        try:",
+        "        try:",
         f"{CLASSIFIED}training_is_that_of_plain_torch",
     ),
     Mutant(

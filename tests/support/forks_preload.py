@@ -7,6 +7,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import sklearn.datasets  # noqa: F401
 import torch
+import torch._dynamo  # The first step of a `torch.optim` optimiser loads it, in three seconds.
 
 from tests.support import product
 

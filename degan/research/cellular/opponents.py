@@ -110,7 +110,7 @@ class Rivals:
         """The samples of a generator of the population, float32 (n, *sample_shape), as after training."""
         rival = self._network(GENERATOR, generator)
         with evaluating(rival.module):
-            return rival(latents.to(self._device))
+            return called(rival.module, latents.to(self._device), None)
 
     def tensors_of(self, generator: Vectors) -> dict[str, torch.Tensor]:
         """The tensors of a generator of the population by their names in the network, on the CPU; copies."""
@@ -139,4 +139,5 @@ class Rivals:
         found = dict(zip((GENERATOR, DISCRIMINATOR), (Flat(one.to(self._device)) for one in networks), strict=True))
         for flat in found.values():
             flat.freeze(True)
+            flat.calling = self._pair.generator.calling
         return found

@@ -138,8 +138,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
         """How many workers of a lower number have their Redis on the same host, and so are there themselves."""
         if isinstance(self.peers, int):
             return worker
-        hosts = [parse(url, "peers").host for url in self.peers]
-        return hosts[:worker].count(hosts[worker])
+        nodes = [parse(url, "peers") for url in self.peers]
+        # The seats of a study share a relay, and each site has its own host.
+        return 0 if nodes[worker].seat else [node.host for node in nodes[:worker]].count(nodes[worker].host)
 
     @property
     def image_size(self) -> int:
@@ -273,6 +274,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
             raise SettingsError(
                 f"keep_local: mode {self.mode.__struct_config__.tag} sends whole networks and averages none; "
                 "leave it out, or choose a mode that averages"
+            )
+        if self.optimiser.accumulate > 1 and isinstance(self.mode, MultiDiscriminator | Cellular):
+            raise SettingsError(
+                f"optimiser.accumulate: mode {self.mode.__struct_config__.tag} takes a step for each batch; leave it "
+                "out, or choose another mode"
             )
         if isinstance(self.mode, Cellular) and self.optimiser.lr_scale != 1:
             raise SettingsError("optimiser.lr_scale: cellular chooses each GAN's learning rates itself; leave it out")

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Fraction, Natural, Rate, Settings, Weight, Width
+from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Settings, Weight, Width
 
 HUB_NAME = r"^[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}\Z"
 RESNET = "timm/resnet18.a1_in1k"
@@ -178,7 +178,8 @@ class Optimiser(Settings, frozen=True):
     schedule: Literal["linear", "cosine", "late_linear"] | None = None
     warm_up: Natural = 0
     clip: Weight = 0.0
-    mixed_precision: bool = False
+    mixed_precision: bool | Literal["bfloat16", "float16"] = False
+    accumulate: Positive = 1
     weight_decay: Weight | None = None
     momentum: Fraction = 0.0
     lr_scale: Rate = 1.0

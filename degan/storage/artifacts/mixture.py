@@ -32,7 +32,7 @@ from degan.models.input_forms import latent_of
 from degan.research.cellular.coevolution.mixture import counts
 from degan.settings import Experiment
 from degan.settings.yaml_text import dump
-from degan.storage.artifacts.rebuilding import rebuilt, settings_of
+from degan.storage.artifacts.rebuilding import generated, rebuilt, settings_of
 from degan.utils import text_files
 from degan.utils.atomic import write_whole
 
@@ -176,7 +176,7 @@ class Mixture:
     def batches(self, total: int, random: torch.Generator) -> Iterator[torch.Tensor]:
         """`total` samples, float32 (batch, *sample_shape) in [-1, 1], with all classes in turn."""
         for network, latents in self.passes(total, random):
-            yield network(latents)
+            yield generated(network, latents)
 
     def measure(self, evaluator: Any, random: torch.Generator) -> Any:
         """The metrics of an evaluator, of as many samples as it takes."""

@@ -15,12 +15,15 @@ from degan.errors import UsageError
 from degan.models import classifiers
 from degan.models.class_mixture import ClassMixture, for_drawing
 from degan.models.class_statistics import CALIBRATED
+from degan.models.conditional import called
+from degan.models.evaluating import device_of
 from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.learner_state import below, load_tensors
+from degan.training import device_memory
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import State
 from degan.training.random_generators import seeded
@@ -65,14 +68,23 @@ def rebuilt(
         tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
     if settings.model is None:
         load_tensors(network, tensors)
-        return network.eval()
+        return network.cpu().eval()
     latent = models.latent_of(network, settings.model.latent)
     if is_mixture:
         members = [copy.deepcopy(network) for _ in range(tensors["shares"].shape[-1])]
         network = ClassMixture(members, [1.0] * len(members), latent, classes * settings.conditional)
+        network.to(device_of(members[0]))
     load_tensors(network, tensors)
     with seeded(spawn_seed(settings.seed, "weights")):
-        return for_drawing(network, latent).eval()
+        return for_drawing(network, latent).cpu().eval()
+
+
+@device_memory.explained("generating", "add --device cpu")
+@torch.no_grad()
+def generated(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
+    """The samples of a generator on any device, in one pass; inputs and samples are on the CPU."""
+    device = device_of(network)
+    return called(network, latents.to(device), None if labels is None else labels.to(device)).cpu()
 
 
 def of_export(file: Path) -> tuple[Description, torch.nn.Module]:

@@ -23,12 +23,13 @@ from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
 from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.learner_state import below
 from degan.storage.artifacts.mixture import Mixture
-from degan.storage.artifacts.rebuilding import of_export, rebuilt, settings_of, student_of
+from degan.storage.artifacts.rebuilding import generated, of_export, rebuilt, settings_of, student_of
 from degan.storage.artifacts.script_model import ONLY_TENSORS, is_of_script
 from degan.storage.runs import choice, model_names, named_classes, sites, verdict
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.training import device_memory
 from degan.training.names import MIXTURE
 from degan.training.task import has_classes
 
@@ -247,6 +248,12 @@ class Saved:
         network.load_state_dict(mean)
         return replace(workers[0], network=network), math.sqrt(squares / len(states))
 
+    @device_memory.explained("loading the model", "add --device cpu")
+    def move_to(self, device: torch.device) -> None:
+        """Compute on this device from now on; samples still come to the CPU."""
+        for network in (self.network, *(self.mixture.networks if self.mixture else ())):
+            network.to(device)
+
     def check_data(self, settings: Experiment, sample_shape: tuple[int, ...], classes: int) -> None:
         """Refuse data of other samples or classes than the network has learnt.
 
@@ -306,7 +313,9 @@ class Saved:
         """The samples for latents (n, latent) and, if conditional, labels (n,); None for the classes in turn."""
         if labels is None and self.settings.conditional:
             labels = in_turns_of(_BATCH, len(latents), self.drawn_classes)
-        return in_passes(self.network, latents, labels, at_once(_BATCH, self.sample_shape))
+        return in_passes(
+            functools.partial(generated, self.network), latents, labels, at_once(_BATCH, self.sample_shape)
+        )
 
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator) -> Metrics:

@@ -14,7 +14,7 @@ import numpy as np
 
 
 def generators() -> list[Any]:
-    """All random generators in this process but torch's global one, such as `np.random.default_rng()` in a dataset."""
+    """All random generators in this process but torch's global ones, such as `np.random.default_rng()` in a dataset."""
     import torch
 
     kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
@@ -23,4 +23,8 @@ def generators() -> list[Any]:
     # tuple while the list of all objects refers to that.
     (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
     held = {id(one): one for one in referents if issubclass(type(one), kinds)}
-    return [one for one in held.values() if one is not torch.default_generator]
+    kind = torch.accelerator.current_accelerator()
+    of_devices = getattr(torch.get_device_module(kind), "default_generators", ()) if kind else ()
+    # Checkpoints have the states of these.
+    own = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *of_devices)}
+    return [one for key, one in held.items() if key not in own]
