@@ -104,7 +104,8 @@ class Training:
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
         self._next_batch, self._batch = accumulating(next_batch, self._accumulate, not self.sample_shape), None
-        self.losses, self.taken, self.is_fresh = {}, Counter(), False
+        self.losses, self.is_fresh = {}, False
+        self.taken.clear()
         self._notes = {}
 
     def note(self, figures: Mapping[str, float]) -> None:

@@ -26,6 +26,7 @@ from peers.vectors.reduce import is_finite, norm
 LARGEST = 1e19
 MOST_IN_A_ROW = 100
 LOG_EVERY = 100
+SMALL_VALUES = 1 << 16
 
 
 class NonFiniteGuard:
@@ -139,9 +140,11 @@ class NonFiniteGuard:
 
     def is_sound(self) -> bool:
         """Whether the local gradients are usable, and the running statistics finite: activations may overflow."""
-        are_usable = all(is_usable(to_numpy(one)) for one in self._learner.local_gradients())
+        for local in self._learner.local_gradients():
+            if not is_usable(to_numpy(local)):
+                return False
         statistics = to_numpy(self._learner.snapshot())
-        return are_usable and (not statistics.size or is_finite(statistics))
+        return not statistics.size or is_finite(statistics)
 
 
 def _largest(gradient: torch.Tensor) -> torch.Tensor:
@@ -154,5 +157,8 @@ def _largest(gradient: torch.Tensor) -> torch.Tensor:
 
 def is_usable(gradient: np.ndarray) -> bool:
     """Whether all values are finite and small enough to be squared."""
+    # For a small model the threads of `norm` take longer than the sum. `vdot` does not warn of an overflow.
+    if gradient.size <= SMALL_VALUES and np.vdot(gradient, gradient) < LARGEST:
+        return True
     magnitude = norm(gradient.reshape(-1))
     return magnitude < LARGEST or math.isfinite(magnitude) and float(np.abs(gradient).max()) < LARGEST
