@@ -92,7 +92,10 @@ class Source(ABC):
 
     def batch(self, indices: Indices) -> Batch:
         """The samples at `indices`, in that order, with their labels. Raises as `take`."""
-        return Batch(self.take(indices), torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)]))
+        return Batch(self.take(indices), self._labels_at(indices))
+
+    def _labels_at(self, indices: Indices) -> torch.Tensor:
+        return torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)])
 
     def compact(self, indices: Indices) -> torch.Tensor:
         """As `take`; but images of 8 bits as uint8, which `scaled` turns into the same values."""
@@ -100,7 +103,7 @@ class Source(ABC):
 
     def compact_batch(self, indices: Indices) -> Batch:
         """As `batch`, with the samples of `compact`."""
-        return Batch(self.compact(indices), torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)]))
+        return Batch(self.compact(indices), self._labels_at(indices))
 
     def items(self, indices: Indices) -> list[Any]:
         """The samples at `indices` one by one, for `collate`. Raises as `take`."""
