@@ -160,7 +160,7 @@ def use(given: str | None) -> None:
     # It may take minutes, for which the others wait.
     log.info("starting: running %s", path.name)
     folder, words = os.getcwd(), sys.argv
-    with _explained(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
+    with _Explained(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
@@ -412,7 +412,7 @@ def made(name: str, key: str) -> Any:
 
 def call(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call own code. Raises UsageError: it fails, with its traceback."""
-    with _explained(f"your {name} fails"):
+    with _Explained(f"your {name} fails"):
         return function(*arguments)
 
 
@@ -588,35 +588,43 @@ def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     return lambda part: function(**{place.name: part})
 
 
-@contextlib.contextmanager
-def _explained(doing: str) -> Iterator[None]:
-    """Turn an error of own code into one for its author: our line, then the traceback without our own frames."""
-    import torch
+class _Explained:
+    """Turn an error of own code into one for its author: our line, then the traceback without our own frames.
 
-    dtype = torch.get_default_dtype()
-    try:
+    Each step enters it several times, and a class takes a third of the time of a generator.
+    """
+
+    def __init__(self, doing: str):
+        self._doing = doing
+
+    def __enter__(self) -> None:
+        import torch
+
         # Both are of the whole process, and our own computations need them as they are.
-        with torch.set_grad_enabled(torch.is_grad_enabled()):
-            yield
-    except (UsageError, KeyboardInterrupt):
-        raise
-    except BaseException as error:  # `sys.exit` in own code would end the worker as if it had finished.
-        lines = " ".join(str(error).split())
-        if isinstance(error, sqlite3.ProgrammingError) and "thread" in lines:
-            lines += " Open it with check_same_thread=False; one thread at a time reads."
-        if isinstance(error, SystemExit):
-            lines += (
-                '; a script reads the command line behind `if __name__ == "__main__":`, for workers have another one'
-            )
-        told = traceback.TracebackException.from_exception(error)
-        frames = [frame for frame in told.stack if not _is_ours(frame.filename)]
-        told.stack = traceback.StackSummary.from_list(frames)
-        told.__cause__ = told.__context__ = None
-        text = "".join(told.format()).rstrip() if frames else ""
-        raise UsageError(f"{doing}: {type(error).__name__}: {lines}" + (f"\n{text}" if text else "")) from None
-    finally:
-        if torch.get_default_dtype() != dtype:
-            torch.set_default_dtype(dtype)
+        self._torch, self._dtype, self._has_grad = torch, torch.get_default_dtype(), torch.is_grad_enabled()
+
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        if self._torch.is_grad_enabled() != self._has_grad:
+            self._torch.set_grad_enabled(self._has_grad)
+        if self._torch.get_default_dtype() is not self._dtype:
+            self._torch.set_default_dtype(self._dtype)
+        # Also `sys.exit`, which would end the worker as if it had finished.
+        if error is not None and not isinstance(error, UsageError | KeyboardInterrupt):
+            raise UsageError(f"{self._doing}: {_told(error)}") from None
+
+
+def _told(error: BaseException) -> str:
+    lines = " ".join(str(error).split())
+    if isinstance(error, sqlite3.ProgrammingError) and "thread" in lines:
+        lines += " Open it with check_same_thread=False; one thread at a time reads."
+    if isinstance(error, SystemExit):
+        lines += '; a script reads the command line behind `if __name__ == "__main__":`, for workers have another one'
+    told = traceback.TracebackException.from_exception(error)
+    frames = [frame for frame in told.stack if not _is_ours(frame.filename)]
+    told.stack = traceback.StackSummary.from_list(frames)
+    told.__cause__ = told.__context__ = None
+    text = "".join(told.format()).rstrip() if frames else ""
+    return f"{type(error).__name__}: {lines}" + (f"\n{text}" if text else "")
 
 
 def _is_ours(file: str) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import functools
 import os
 from collections.abc import Iterator
 
@@ -13,10 +11,6 @@ import torch
 from degan.errors import UsageError
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
-
-# Of glibc's malloc.h.
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-MOST, MOST_BEFORE_2_35 = 2**31 - 1, 32 * 2**20
 
 
 def accelerators() -> list[torch.device]:
@@ -113,19 +107,3 @@ def current_restored() -> Iterator[None]:
 def is_cpu(name: str) -> bool:
     """Whether a setting means the CPU."""
     return name in ("auto", "cpu") and pick_device(name).type == "cpu"
-
-
-@functools.cache
-def keep_large_memory() -> None:
-    """Let this process use the memory of large tensors again, for work that makes many of them. It keeps up to 2 GB.
-
-    glibc gives every block above 32 MB back to the system at once. The next tensor then costs a page fault for each
-    4 KiB, which takes five times as long as adding two tensors.
-    """
-    change = getattr(ctypes.CDLL(None), "mallopt", None)
-    if change is None:
-        return
-    # glibc up to 2.34 refuses more than 32 MiB for blocks of their own. Without this limit the next one would give each
-    # block above 128 KiB back at once.
-    if change(M_MMAP_THRESHOLD, MOST) or change(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
-        change(M_TRIM_THRESHOLD, MOST)

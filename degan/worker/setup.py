@@ -51,6 +51,7 @@ from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Learner
 from degan.training.random_generators import OwnGenerator, seeded
 from degan.training.schedule import share
+from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import seed_libraries, spawn_seed
 from degan.worker.process import inherited
 from degan.worker.process.origin import OWN_PROCESS, Origin
@@ -193,6 +194,8 @@ class Setup:
         else:
             seed_libraries(seed, generators)
         shard.reader = Loader(settings, worker, source, device, generators or ())
+        if device.type == "cpu":
+            keep_large_memory()
 
         counts = class_counts(source.labels, parts, len(source.classes)).tolist()
         if isinstance(settings.data.split, Own):

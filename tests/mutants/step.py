@@ -206,8 +206,8 @@ MUTANTS = (
     Mutant(
         "of a step on a GPU the statistics are not looked at",
         GUARD,
-        "(is_usable & is_sound).float()",
-        "is_usable.float()",
+        " & torch.as_tensor(self._learner.snapshot()).isfinite().all()",
+        "",
         "tests/degan/training/test_far.py::test_statistics_that_overflow_far_away_are_set_back",
     ),
     # --- the classifier ---

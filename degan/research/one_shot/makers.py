@@ -20,7 +20,7 @@ from degan.research.one_shot.bundle import Bundle
 from degan.research.one_shot.losses import disagreement, variation
 from degan.research.one_shot.teachers import Teacher, logits_of
 from degan.settings.schema.modes.one_shot import Cycle, Inversion, OneShot
-from degan.training.device import keep_large_memory
+from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import spawn_seed
 
 BETAS = (0.9, 0.999)
