@@ -201,6 +201,7 @@ def limits(settings: Experiment) -> dict[str, Any]:
         "timeout_s": settings.connect_timeout_s,
         "stall_timeout_s": bus.stall_timeout_s + 2 * training_s,
         "finish_timeout_s": bus.finish_timeout_s,
+        "step_s": bus.stall_timeout_s if settings.is_script else 0.0,
     }
 
 

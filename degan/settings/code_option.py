@@ -222,8 +222,6 @@ def names_in(given: str) -> set[str]:
         UsageError: the file cannot be read, or is no Python.
     """
     file, names = parted(given)
-    if is_script(given) and not Path(file).is_file():
-        raise UsageError(f"--script {file}: no such file")
     found = bound_in(file)
     if file != given:
         return set(names)

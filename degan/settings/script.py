@@ -6,6 +6,7 @@ no round has a deadline, no update is refused for its size, and a dead worker is
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -14,15 +15,13 @@ from typing import Any
 
 import msgspec
 
-from degan.errors import SettingsError
+from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
-from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
-from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.settings.schema.modes.one_shot import OneShot
 from degan.settings.schema.modes.optional import optional
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.script import Script
@@ -31,14 +30,14 @@ from degan.settings.schema.script import Script
 LONGEST_PASS_S = 7 * 86_400.0
 # The algorithms of degan that do more than train and average, each with what it needs.
 NEEDS = {
-    "FedProx": "corrects each gradient",
-    "Scaffold": "corrects each gradient",
-    "GradientTracking": "exchanges each gradient",
-    "FedNova": "counts the optimiser's steps",
-    "Mixture": "draws from degan's own generators",
-    MultiDiscriminator.__name__: "exchanges each gradient of a GAN",
-    Cellular.__name__: "takes each step of a GAN itself",
-    OneShot.__name__: "distils degan's own classifiers",
+    "fedprox": "corrects each gradient",
+    "scaffold": "corrects each gradient",
+    "gradient_tracking": "exchanges each gradient",
+    "fednova": "counts the optimiser's steps",
+    "mixture": "draws from degan's own generators",
+    "multi_discriminator": "exchanges each gradient of a GAN",
+    "cellular": "takes each step of a GAN itself",
+    "one_shot": "distils degan's own classifiers",
 }
 AVERAGING = "federated, fedadam, diloco, slowmo, gossip or partial_exchange"
 RUN = {"log_every": 1, "checkpoint_every": 1, "evaluate_every": 0, "snapshot_every": 0, "keep_best": False}
@@ -51,12 +50,23 @@ def arguments_override(words: Sequence[str]) -> str:
 
 
 def begun(data: dict[str, Any], file: str) -> dict[str, Any]:
-    """An experiment file's blocks, which may be none, as the overrides find them."""
+    """An experiment file's blocks, which may be none, as the overrides find them.
+
+    Raises:
+        UsageError: the script cannot be read, or is no Python.
+    """
+    try:
+        ast.parse(Path(file).read_bytes(), file)
+    except OSError as error:
+        raise UsageError(f"--script {file}: {error.strerror or error}") from None
+    except (SyntaxError, ValueError) as error:
+        raise UsageError(f"--script {file}: is not valid Python: {error}") from None
+
     name = re.sub(r"[^A-Za-z0-9._-]", "_", Path(file).stem).lstrip("._-")[:64] or "script"
     return {"name": name, "mode": {"name": "federated"}, **data}
 
 
-def complete(data: dict[str, Any], mode: type | None, sets_steps: bool) -> None:
+def complete(data: dict[str, Any], mode: type[ModeSettings] | None, sets_steps: bool) -> None:
     """Add the defaults to the blocks, after the overrides.
 
     Args:
@@ -77,7 +87,7 @@ def complete(data: dict[str, Any], mode: type | None, sets_steps: bool) -> None:
         # The workers of this machine begin without one whose script has failed.
         bus.setdefault("begin_with", 1)
 
-    if mode is not None and hasattr(mode, "local_steps"):
+    if mode is not None and "local_steps" in mode.__struct_fields__:
         _add(_block(data, "mode"), {"local_steps": 1})
     if mode is not None and issubclass(mode, Federated):
         _add(_block(data, "mode"), {"fraction": 1.0})
@@ -100,7 +110,7 @@ def check_algorithm(settings: Experiment) -> None:
     """Refuse a built-in algorithm that needs more of a script than its weights. Raises SettingsError."""
     mode = settings.mode
     for kind in type(mode).__mro__ if settings.is_script else ():
-        if (need := NEEDS.get(kind.__name__)) and not getattr(kind, "is_own", True):
+        if issubclass(kind, ModeSettings) and not kind.is_own and (need := NEEDS.get(str(kind.__struct_config__.tag))):
             raise SettingsError(
                 f"mode.name: {mode.__struct_config__.tag} {need}, and a script gives only its weights after each "
                 f"pass; choose one that averages: {AVERAGING}"

@@ -109,6 +109,11 @@ def _start(
         raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
     if not plan.experiment.is_script:
         _prepare(plan, folder, fleet, log, interrupts)
+    elif plan.workers > 1 and not plan.experiment.data.site_roots:
+        log.log(
+            f"all {plan.workers} workers run the same script, and degan does not split its data; give each its own "
+            "degan.data_root() by --set data.root=[A,B], or split by $DEGAN_WORKER"
+        )
     log_start(log, plan.workers, plan.resume, folder.path)
     fleet.start()
 

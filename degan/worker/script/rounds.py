@@ -172,6 +172,8 @@ class WorkerRounds(Rounds):
     def _ask(self, site: Site, kept: Any) -> tuple[str, int, Any]:
         """Give the worker the result of a pass, if any, and load what follows; returns the news for all ranks."""
         if kept is None:
+            # The script may have loaded weights since it called `rounds`.
+            site.learner.pull()
             message = site.start()
         else:
             self._call.check_kept()

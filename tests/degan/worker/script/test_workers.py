@@ -161,6 +161,26 @@ def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
     assert lines[-1]["answered"] == 2
 
 
+def test_a_worker_that_dies_rejoins_with_what_it_keeps_although_a_pass_outlasts_a_lease(sites):
+    before = "import peers.session.states, time; peers.session.states.PATIENCE_S = 0"
+    inside = (
+        "optimiser.state['passes'] = optimiser.state.get('passes', []) + [epoch]\n"
+        "if (epoch, W) == (1, 1): os.kill(os.getpid(), signal.SIGKILL)\n"
+        "while (epoch, W) == (2, 0) and not os.path.exists(f'{HERE}/go'): time.sleep(0.01)"
+    )
+    settings = "mode.name=partial_exchange", "mode.slack=0", "bus.lease_s=2", "run.steps=5"
+    run = sites(2, *settings, before=before, inside=inside, after="print('passes', optimiser.state['passes'])")
+    first = run.start(0)
+    assert run.start(1).end() == -signal.SIGKILL
+    wait_for(lambda: run.has_saved("top2", 0), "the third pass")
+    again = run.start(1, "--resume", "latest")
+    first.until("no new step")
+    (run.folder / "go").touch()
+
+    assert (first.end(), again.end()) == (0, 0) and "rejoining" not in first.text + again.text
+    assert "passes [0, 3, 4]" in again.text
+
+
 def test_a_local_network_stays_and_frozen_parameters_are_not_sent(sites):
     before = "torch.manual_seed(9); model.insert(0, nn.Linear(4, 4).requires_grad_(False))"
     run = sites(2, "keep_local=[model.4]", before=before)

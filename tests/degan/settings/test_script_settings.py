@@ -1,0 +1,74 @@
+"""The settings of a run with `--script`."""
+
+import pytest
+
+import degan.settings
+from degan.errors import SettingsError, UsageError
+from degan.settings import code_option, script
+
+
+@pytest.fixture
+def load(tmp_path):
+    file = tmp_path / "my train.py"
+    file.write_text("model = loss = dataset = None\n")
+    return lambda *overrides, path=None: degan.settings.load(path, overrides, code=code_option.as_script(str(file)))
+
+
+def test_without_a_file_all_workers_are_averaged_after_every_pass_without_a_deadline(load):
+    settings = load("data.root=[a,b,c]")
+    mode = settings.mode
+
+    assert (settings.name, settings.workers, settings.is_script) == ("my_train", 3, True)
+    assert (mode.algorithm, mode.fraction, mode.local_steps, mode.weighting) == ("Federated", 1, 1, "size")
+    assert mode.deadline.floor_s == settings.bus.stall_timeout_s == script.LONGEST_PASS_S
+    assert settings.checkpoint_every == 1
+
+
+def test_the_scripts_rounds_count_until_run_steps_is_set(load, tmp_path):
+    stored = tmp_path / "experiment.yaml"
+    stored.write_text(degan.settings.dump(load()))
+
+    assert load(path=stored).script.sets_steps and not load("run.steps=3", path=stored).script.sets_steps
+    with pytest.raises(SettingsError, match=r"^run\.steps"):
+        script.check_steps(load())
+
+
+@pytest.mark.parametrize("name", ["fedavg", "fedadam", "diloco", "slowmo", "sparseloco", "gossip", "partial_exchange"])
+def test_an_algorithm_that_averages_is_accepted(load, name):
+    assert load(f"mode.name={name}").is_script
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["fedprox", "scaffold", "gradient_tracking", "fednova", "multi_discriminator", "cellular", "one_shot", "mixture"],
+)
+def test_an_algorithm_that_needs_more_than_weights_is_refused_by_name(load, name):
+    with pytest.raises(SettingsError, match=rf"^mode\.name: {name} .* a script gives only its weights"):
+        load(f"mode.name={name}")
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ("mode.name=partial_exchange", "mode.exchange=gradients"),
+        *((one,) for one in ("mode.local_steps=5", "optimiser.lr=0.1", "data.batch_size=8", "data.num_workers=2")),
+        *((one,) for one in ("device=cpu", "init_from=run", "run.evaluate_every=1")),
+    ],
+)
+def test_a_setting_without_an_effect_is_refused_by_its_key(load, overrides):
+    with pytest.raises(SettingsError, match=rf"^{overrides[-1].partition('=')[0]}: "):
+        load(*overrides)
+
+
+def test_the_words_after_two_dashes_are_the_scripts(load):
+    words = ["--lr", "1e-3", "null", 'a "b" ü', "--", "--set"]
+    assert code_option.split_words(["--script", "a.py", "--", *words]) == (["--script", "a.py"], words)
+    assert code_option.split_words(["--", "-file"]) == (["--", "-file"], [])
+    assert list(load(script.arguments_override(words)).script.arguments) == words
+
+
+def test_a_missing_script_and_its_block_without_one_are_refused():
+    with pytest.raises(UsageError, match=r"--script none\.py: No such file"):
+        degan.settings.load(None, code=code_option.as_script("none.py"))
+    with pytest.raises(SettingsError, match=r"^script: "):
+        degan.settings.load("smoke", ["script.ranks=2"])
