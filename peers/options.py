@@ -17,6 +17,7 @@ class Options:
         begin_with: with so many workers, this one included, a run begins when `timeout_s` has brought no other one;
             until there are as many, a worker waits for as long as it takes. None: all of them, within `timeout_s`.
         stall_timeout_s: how long a live peer may hold a wait up.
+        step_s: how long a step of a peer may take, where that is longer than a lease.
         finish_timeout_s: how long the end of the others is awaited.
     """
 
@@ -28,3 +29,4 @@ class Options:
     begin_with: int | None = None
     stall_timeout_s: float = 600.0
     finish_timeout_s: float = 60.0
+    step_s: float = 0.0

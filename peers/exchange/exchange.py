@@ -147,7 +147,9 @@ class Exchange:
         self._log(f"the others are training; asking worker {helper} for its state")
         layout = layout_of(self._layout.fingerprint, with_rule(sizes, self._rule.shared_sizes()))
         self._session.send(helper, "want", 0, {})
-        vectors, facts = await_state(self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check)
+        vectors, facts = await_state(
+            self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
+        )
         try:
             found = Standing.from_plain(facts, helper, incarnation, self._bus.worker)
             self._round, self._taken = found.round, found.cursors

@@ -161,7 +161,9 @@ class Neighbours:
         # The helper finds the request in our lease.
         self._lease.show(phase="joining", helper=helper)
         layout, incarnation = layout_of(self._layout.fingerprint, sizes), start.incarnations[helper]
-        vectors, facts = await_state(self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check)
+        vectors, facts = await_state(
+            self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
+        )
         try:
             round, stop_at = int(facts["round"]), facts["stop_at"]
             load(vectors, dict(facts["values"]))

@@ -92,7 +92,13 @@ def read_state(
 
 
 def await_state(
-    bus: Bus, layout: WholeVectors, helper: int, incarnation: str, lease_s: float, check: Callable[[], None]
+    bus: Bus,
+    layout: WholeVectors,
+    helper: int,
+    incarnation: str,
+    lease_s: float,
+    check: Callable[[], None],
+    step_s: float = 0.0,
 ) -> tuple[Vectors, dict[str, Any]]:
     """Wait for the state that a helper gives to this incarnation of ours.
 
@@ -100,12 +106,13 @@ def await_state(
         incarnation: of the helper.
         lease_s: how long a lease lasts.
         check: called between two looks; raises the failure of another thread.
+        step_s: how much longer a helper is awaited that is still training; it gives states between its steps.
 
     Raises:
         StalledError: no state came in time, or the helper lives in another incarnation by now.
         BusError, MessageError: as of `fetch_state`.
     """
-    deadline = time.monotonic() + lease_s + PATIENCE_S
+    deadline = time.monotonic() + step_s + lease_s + PATIENCE_S
     server = next(number for number, peers in enumerate(bus.servers) if helper in peers)
     while True:
         check()
@@ -117,6 +124,8 @@ def await_state(
         lease = bus.leases(server, [helper])[helper]
         if lease is not None and lease.incarnation != incarnation:
             raise StalledError(f"worker {helper} was restarted before it sent its state")
+        if lease is None or lease.phase != "training":
+            deadline = min(deadline, time.monotonic() + lease_s + PATIENCE_S)
         time.sleep(POLL_S)
 
 

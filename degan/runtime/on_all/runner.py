@@ -119,6 +119,9 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self.meeting.pattern = Exchange(self.bus, self._layout, initial, self._options, self._log)
         arrays: Vectors = {}
         if start.kind == "join":
+            if checkpoints and self._learner.own_pass is not None:
+                # No peer can give a script its optimiser, or its privacy accountant.
+                load(checkpoints[-1])
             with self.meeting.joining():
                 last = self._exchange.start(start, 0, self._learner.sizes, self.take_over)
             self.meeting.lease.joined(last)
