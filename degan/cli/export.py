@@ -13,6 +13,7 @@ Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md`
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
 from pathlib import Path
 
 from degan import user_code
@@ -58,6 +59,7 @@ def _export(words: argparse.Namespace) -> int:
         found.export(words.out)
         lacks = f"; it lacks {found.lacks}, so load it by degan.load(FILE, model)" if found.lacks else ""
         print(f"worker {found.origin.worker} after step {found.origin.step} in {words.out}{lacks}")
+        _write_card(words, lambda: model_card.of_script(found.origin, words.run), words.run.is_dir())
         return 0
 
     saved = Saved.load(words.run, words.worker, words.model)
@@ -66,11 +68,14 @@ def _export(words: argparse.Namespace) -> int:
     if described.kind == "model" and difference is not None:
         told += f", with the inputs {', '.join(one.name for one in described.inputs)}"
     print(told if difference is None else f"{told}; its outputs match to within {difference:.1g}")
+    _write_card(words, lambda: model_card.text(saved, described, words.run))
+    return 0
 
-    card = model_card.path_of(words.out)
+
+def _write_card(words: argparse.Namespace, text: Callable[[], str], is_known: bool = True) -> None:
+    card = words.out.with_name(f"{words.out.name}.md")
     # The card of an earlier export would pass for this one's.
     card.unlink(missing_ok=True)
-    if not words.no_card:
-        write_whole(card, model_card.text(saved, described, words.run))
+    if is_known and not words.no_card:
+        write_whole(card, text())
         print(f"its card is {card}")
-    return 0

@@ -11,7 +11,7 @@ import dataclasses
 import math
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 
 from degan.data.custom.sample import in_words
+from degan.data.names import few
 from degan.data.preprocessing import EIGHT_BITS
 from degan.data.sources import prepare
 from degan.errors import UsageError
@@ -29,9 +30,13 @@ from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.reports import verdict_text
 from degan.reports.text import many
-from degan.storage.artifacts.description import Description
+from degan.settings import Experiment
+from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.artifacts.description import Description, Training
+from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved
-from degan.storage.runs import metrics, sites, verdict
+from degan.storage.artifacts.script_model import Origin
+from degan.storage.runs import choice, metrics, model_names, provenance, sites, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
@@ -46,28 +51,36 @@ _OUTPUTS = {
 }
 _HEAD = f"| metric | value | {verdict_text.INTERVAL} |\n| --- | --- | --- |"
 _LIMITS = (
-    "The figures hold for data like the test data; measure the model on your own before you rely on it. "
+    "Figures hold for data like the test data; measure the model on your own before you rely on it. "
     "A model can reveal something of its training data."
 )
 
 
-def path_of(export: Path) -> Path:
-    return export.with_name(f"{export.name}.md")
-
-
 def text(saved: Saved, described: Description, run: Path) -> str:
     """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
-    kind = "Custom model" if described.kind == "model" else described.kind.capitalize()
-    blocks = [
-        f"# {kind}",
-        "## Use",
-        "\n".join(f"* {line}" for line in _use(described)),
-        "## Training",
-        "\n".join(f"* {line}" for line in _training(saved, described, run)),
-        "## Figures",
-        *_figures(saved, run),
-        _LIMITS,
-    ]
+    title = "Custom model" if described.kind == "model" else described.kind.capitalize()
+    training = _training(saved.settings, described.training, run, saved.chosen)
+    return _joined(title, _use(described), training, _figures(saved, run))
+
+
+def of_script(origin: Origin, run: Path) -> str:
+    """The card of a script's weights; `run` is the run folder."""
+    settings, name = settings_of(run), model_names.of_arguments(origin.model)
+    record = verdict.read(run / f"w{origin.worker}")
+    chosen = record.personal.chosen if name == "personal" and record and record.personal else ""
+    is_alone = "alone" in (name, chosen) or model_names.trains_alone(settings)
+    untrained = origin.keep_local if origin.is_shared_only else ()
+    training = Training(
+        name, origin.worker, origin.step, settings.mode.algorithm, settings.workers, is_alone, untrained=untrained
+    )
+    use = "The file has only the weights. Its networks and their preprocessing are in the script that has trained them."
+    figures = _of_records(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
+    return _joined("Weights of a script", [use], _training(settings, training, run, chosen), figures)
+
+
+def _joined(title: str, use: Iterable[str], training: Iterable[str], figures: Iterable[str]) -> str:
+    of_use, of_training = ("\n".join(f"* {line}" for line in lines) for lines in (use, training))
+    blocks = [f"# {title}", "## Use", of_use, "## Training", of_training, "## Figures", *figures, _LIMITS]
     return "\n\n".join(blocks) + "\n"
 
 
@@ -94,15 +107,17 @@ def _use(described: Description) -> Iterator[str]:
     yield "The file's metadata `degan` has all of this as JSON."
 
 
-def _training(saved: Saved, described: Description, run: Path) -> Iterator[str]:
-    training, settings = described.training, saved.settings
+def _training(settings: Experiment, training: Training, run: Path, chosen: str) -> Iterator[str]:
     network = (settings.classifier or settings.gan).__struct_config__.tag
-    chosen = f" On its validation data the site has chosen: {saved.chosen}." * bool(saved.chosen)
+    chosen = f" On its validation data the site has chosen: {chosen}." * bool(chosen)
     yield f"This is {training}; the network is `{network}`.{chosen}"
 
     study = sites.read(run)
-    if training.model == "alone" or training.algorithm == "Local" or saved.chosen == "alone":
-        yield "Trained by 1 site, alone."
+    if settings.is_discriminant:
+        yield "It is a linear discriminant on frozen pretrained ResNet-18 features, computed from sums of the data."
+    if training.is_alone:
+        unseen = f" It has seen no {_escaped(few(training.unseen))}." * bool(training.unseen)
+        yield f"Trained by 1 site, alone.{unseen}"
     elif study is not None:
         reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
         yield (
@@ -127,35 +142,47 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
     if not run.is_dir():
         yield "None here; see the card of the file of which this one is a conversion."
         return
-    study, is_final = sites.read(run), saved.name in (None, "joint", "best") and saved.mixture is None
-    is_final = is_final and Saved.stored_as(run, saved.name) != "student"
+    settings, study = saved.settings, sites.read(run)
+    # Whether the records are those of these weights.
+    is_final = saved.name in (None, "joint", "best") and saved.mixture is None
+    is_final = is_final and not isinstance(settings.mode, OneShot) and not saved.description.training.untrained
+    record = choice.read(run / f"w{saved.worker}")
+    if saved.name == "best" and study is None and not (record and record.choice.best):
+        yield "This step was chosen on the test data, so its figures are optimistic."
     measured = [] if study is not None else _measured(saved)
     if measured:
         yield from measured
         found = verdict.read(run / f"w{saved.worker}")
         if is_final and found is not None and found.overall is not None and found.step == saved.step:
             yield _against_alone(found.overall)
-        return
+    else:
+        yield from _of_records(settings, run, saved.worker, saved.step, is_final)
 
-    if study is not None:
+
+def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
+    """What the run has recorded for a step; `is_final`: whether that is of the exported weights."""
+    if (study := sites.read(run)) is not None:
         reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
-        recorded = {f"site {worker + 1}": list(one.metrics.values()) for worker, one in reports.items()}
-        verdicts = {f"site {worker + 1}": one.verdict for worker, one in reports.items()}
+        reports = reports if is_final and not sites.is_mixed_by_leader(settings) else {}
+        if reports and not provenance.has_one_model(settings):
+            yield "Each site has measured its own final model, which may differ from this one."
+        recorded = {f"site {seat + 1}": list(one.metrics.values()) for seat, one in reports.items()}
+        verdicts = {f"site {seat + 1}": one.verdict for seat, one in reports.items()}
     else:
         lines = read_lines(run / METRICS) if is_final and (run / METRICS).is_file() else []
-        recorded = {"this worker": [line for line in lines if line.get("worker") == saved.worker]}
-        verdicts = {"this worker": verdict.read(run / f"w{saved.worker}") if is_final else None}
+        recorded = {"this worker": [line for line in lines if line.get("worker") == worker]}
+        verdicts = {"this worker": verdict.read(run / f"w{worker}") if is_final else None}
 
     blocks = []
     for who, lines in recorded.items():
         # A resumed run may have measured a step twice.
-        of_step = {metrics.name_in(line): line for line in lines if line.get("step") == saved.step}
+        of_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
         if rows := [_recorded(name, of_step[name]) for name in metrics.shown(of_step) if _has_value(of_step[name])]:
-            blocks += [f"As recorded by {who}, on its test data:", "\n".join([_HEAD, *rows])]
+            blocks += [f"As recorded by {who}; on its test data, unless a name says validation:", "\n".join([_HEAD, *rows])]
         found = verdicts[who]
-        if found is not None and found.overall is not None and found.step == saved.step:
+        if found is not None and found.overall is not None and found.step == step:
             blocks.append(f"At {who}: {_against_alone(found.overall)}")
-    yield from blocks or ["None: the run has recorded none for this model, and its test data is not here."]
+    yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
         yield "Recorded figures have an interval only for an accuracy; it counts all cases of a patient as one."
 

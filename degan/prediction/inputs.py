@@ -75,6 +75,11 @@ class Inputs:
         self._described, self._parameters = described, parameters
         self._preprocessor = Preprocessor(described, self.remarks, self.left_out)
 
+    @property
+    def has_scaled(self) -> bool:
+        """Whether a range of the model has been applied."""
+        return self._preprocessor.has_scaled
+
     @contextlib.contextmanager
     def _trying(self, name: str) -> Iterator[None]:
         try:
@@ -218,7 +223,7 @@ class Inputs:
         datasets = [dataset for one in made for dataset in unpack(one)]
         parts = dict(zip(PARTS, datasets, strict=False))
         if len(datasets) == 2:
-            parts["valid"] = valid_part.find(made, datasets, lambda part: make.part(part, root), unpack)  # type: ignore[index]
+            parts["valid"] = valid_part.find(made, datasets, lambda part: make.part(part, root), unpack)
         filled = {str(part): one for part, one in parts.items() if one is not None and len(one)}
         if not filled:
             raise DataError("your dataset finds no samples there")

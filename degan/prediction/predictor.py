@@ -28,6 +28,7 @@ from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.model_file import OnnxNetwork
 from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved, check_no_choice
+from degan.storage.artifacts.script_model import ONLY_TENSORS, is_of_script
 from degan.storage.runs import model_names
 from degan.storage.runs.model_names import Name
 from degan.training import device_memory, task
@@ -57,6 +58,8 @@ class Predictor:
         if device_name is not None and not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", device_name):
             raise UsageError(f"--device {device_name}: expected auto, cpu, or an accelerator such as cuda or cuda:1")
         device = for_command(device_name, "auto" if model_file.is_file(path) else settings_of(path).device)
+        if is_of_script(path):
+            raise UsageError(f"{path} was trained by a script: {ONLY_TENSORS}")
         network: nn.Module
         if model_file.is_onnx(path):
             check_no_choice(path, worker, model)

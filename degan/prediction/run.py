@@ -20,11 +20,12 @@ from rich.progress import Progress
 
 from degan import user_code
 from degan.data.custom.given import array_of
-from degan.data.names import shown
+from degan.data.names import few, shown
 from degan.errors import DataError, UsageError
 from degan.prediction import output
 from degan.prediction.inputs import Arguments, Inputs, Named
 from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
+from degan.storage.artifacts.as_called import OUTPUTS
 from degan.storage.artifacts.description import Training
 from degan.storage.runs.model_names import Name
 from degan.utils.atomic import write_whole
@@ -113,7 +114,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
 
     def batches() -> Iterator[tuple[list[str], Answers]]:
         with _progress() as show:
-            for names, answers in _answers(predictor, _samples(request, predictor, inputs), inputs.failed):
+            for names, answers in _answers(predictor, _samples(request, predictor, inputs), inputs):
                 result.count += len(names)
                 show(inputs.done, result.count)
                 if keeps_answers:
@@ -136,6 +137,10 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     if kept:
         _keep(result, kept)
     result.failed, result.notes = inputs.failed, _notes(inputs)
+    if unseen := described.training.unseen:
+        result.notes.append(f"this model has trained alone, without any {few(unseen)}, so it cannot recognise these")
+    if request.window is not None and not inputs.has_scaled:
+        result.notes.append("--window is not applied: no input has values that degan scales by a range")
     if is_classifier and not described.class_names:
         result.notes.append("the run does not record the names of its classes, so they are numbered; see data.classes")
     return result
@@ -165,7 +170,7 @@ def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:
     return inputs.of_paths(request.inputs, request.out)
 
 
-def _answers(predictor: Predictor, samples: Named, failed: dict[str, str]) -> Iterator[tuple[list[str], Answers]]:
+def _answers(predictor: Predictor, samples: Named, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
     """The answers by batch. A sample without finite probabilities has failed: it would get the first class."""
 
     def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
@@ -176,11 +181,15 @@ def _answers(predictor: Predictor, samples: Named, failed: dict[str, str]) -> It
         while some := list(itertools.islice(alike, predictor.batch_size)):
             names, answers = [name for name, _ in some], predictor.answers([sample for _, sample in some])
             if predictor.described.kind == "classifier":
-                is_finite = np.isfinite(answers[PROBABILITIES]).all(axis=1)
+                is_finite = np.asarray(np.isfinite(answers[PROBABILITIES]).all(axis=1))
                 lost = itertools.compress(names, ~is_finite)
-                failed |= dict.fromkeys(lost, "the model's outputs are not finite; has its training diverged?")
+                inputs.failed |= dict.fromkeys(lost, "the model's outputs are not finite; has its training diverged?")
                 names = list(itertools.compress(names, is_finite))
                 answers = {PROBABILITIES: answers[PROBABILITIES][is_finite]}
+            else:
+                rows = zip(names, answers[OUTPUTS], strict=True)
+                odd = [name for name, row in rows if not np.isfinite(row).all()]
+                inputs.remarks.add("with outputs that are not finite; is a value missing?", *odd)
             if names:
                 yield names, answers
 

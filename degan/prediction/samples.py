@@ -53,6 +53,7 @@ class Preprocessor:
         self._shape, self._steps, self._kind = described.sample_shape, described.preprocessing, described.kind
         self._data = described.experiment().data
         self._remarks, self._left_out = remarks, left_out
+        self.has_scaled = False
 
     def of_file(self, path: Path, file: File, name: str) -> Samples:
         """The image of a file, or each of its frames or slices."""
@@ -136,6 +137,7 @@ class Preprocessor:
             raise DataError("it has values that are not finite (NaN or infinity)")
         if kind in WIDE:
             self._check_range(kind, float(values.min()), float(values.max()), name)
+        self.has_scaled |= kind in self._steps.scales
         return one.tensor(self._shape, self._steps.scales)
 
     def _frames(self, facts: Facts, reading: Reading, name: str) -> list[int]:
@@ -157,6 +159,7 @@ class Preprocessor:
             raise DataError(f"it is CT, for which the model records no range; {_WINDOW}")
         if facts.kind in WIDE and facts.values is not None:
             self._check_range(facts.kind, facts.values.low, facts.values.high, name)
+        self.has_scaled |= facts.kind == OWN_RANGE
         self._note_channels(facts.kind == COLOUR, name)
         if facts.is_animation:
             self._remarks.add("with several pages or volumes, of which the first counts", name)
@@ -170,6 +173,7 @@ class Preprocessor:
             raise DataError(
                 f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW}"
             )
+        self.has_scaled = True
         if self._steps.window is None and (low < scale.low or high > scale.high):
             self._remarks.add(f"clipped to {scale}, the range of the training; --window gives another", name)
 

@@ -1,8 +1,8 @@
 """What a model says about itself: its classes, its inputs and their preprocessing, its outputs, and how it is built.
 
 A checkpoint's description follows from the records of its run. An export carries it as JSON, so the file needs no run
-folder. It leaves the site with the file: it has no path, no address, no name of a run or a site, and no figure of the
-data but the ranges of its values.
+folder. It leaves the site with the file: it has no path, no address, no name of a run or a site, and of the data
+only its classes and the ranges of its values.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from degan.models.evaluating import unchanged
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
+from degan.settings.schema.modes.one_shot import OneShot
 from degan.settings.security import STORED_STUDY
-from degan.storage.runs import named_classes, sites
-from degan.storage.runs.folder import DATA
+from degan.storage.runs import model_names, named_classes, sites
+from degan.storage.runs.folder import DATA, SHARDS
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
 from degan.training.random_generators import seeded
@@ -70,6 +71,8 @@ class Training(msgspec.Struct, frozen=True):
 
     Attributes:
         model: by which name it was chosen; None for the newest checkpoint.
+        is_alone: whether this worker's data alone has trained it.
+        unseen: of such a classifier, the classes that the worker has no samples of.
         untrained: the patterns of `keep_local` in the model of a study's organiser.
     """
 
@@ -78,12 +81,13 @@ class Training(msgspec.Struct, frozen=True):
     step: int
     algorithm: str
     workers: int
+    is_alone: bool = False
+    unseen: tuple[str, ...] = ()
     untrained: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return (
-            f"the {f'model {self.model}' if self.model else 'model'} of worker {self.worker} after step {self.step:,}"
-        )
+        name = "lone" if self.model == "alone" else self.model
+        return f"the {f'{name} ' if name else ''}model of worker {self.worker} after step {self.step:,}"
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,6 +159,18 @@ def of_checkpoint(
     kind: Kind = "classifier" if has_classes(settings, sample_shape) else "model"
     if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):
         kind = "generator" if settings.classifier is None else "recommender"
+    # A checkpoint of one_shot is a teacher.
+    is_teacher = isinstance(settings.mode, OneShot) and training.model in (None, "best") and not is_organiser
+    is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
+    # A warm start may have brought the other classes along.
+    has_gaps = is_alone and kind == "classifier" and not settings.init_from
+    counts = _counts(settings, home, training.worker, found) if has_gaps else ()
+    training = msgspec.structs.replace(
+        training,
+        is_alone=is_alone,
+        unseen=tuple(str(name) for name, count in zip(class_names, counts, strict=False) if count == 0),
+        untrained=settings.keep_local if is_organiser else (),
+    )
     return Description(
         kind=kind,
         classes=classes,
@@ -163,9 +179,17 @@ def of_checkpoint(
         outputs="logits" if kind == "classifier" else "values",
         preprocessing=preprocessing.of_run(settings.data, sample_shape, record, found, is_current),
         scaling=found.values if found else "",
-        training=msgspec.structs.replace(training, untrained=settings.keep_local if is_organiser else ()),
+        training=training,
         settings=_of_network(settings),
     )
+
+
+def _counts(settings: Experiment, home: Path, worker: int, found: Found | None) -> Sequence[Any]:
+    """A worker's training samples of each class; empty where the folder does not record them."""
+    if not settings.deals_samples:
+        return found.train if found else ()
+    rows = read_object(home.parent / SHARDS).get("counts")
+    return rows[worker] if isinstance(rows, list) and worker < len(rows) and isinstance(rows[worker], list) else ()
 
 
 def _of_network(settings: Experiment) -> dict[str, Any]:

@@ -71,6 +71,7 @@ def test_the_loss_prepares_the_inputs_also_after_another_run(tmp_path):
     user_code.give({"model": nn.Identity, "loss": lambda model, batch: model(batch[0]), "dataset": lambda root: []})
     expected = run.network()(3 * torch.tensor([[2, 1], [-5, 2], [0, 0.0]])).detach()
     np.testing.assert_allclose(run.predict(tmp_path / "new.csv").outputs["outputs"], expected, atol=1e-6)
+    assert "array#1: with outputs that are not finite" in run.predict(np.array([[0, 1], [np.nan, 1]])).notes[-1]
 
 
 @pytest.mark.slow

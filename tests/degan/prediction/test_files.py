@@ -8,6 +8,7 @@ import shutil
 import warnings
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -16,6 +17,8 @@ from scipy.stats import binomtest
 
 import degan
 from degan.cli import evaluate, export, generate
+from degan.models import pretrained
+from degan.models.backbone import PretrainedNetwork
 from degan.storage.artifacts import formats, model_file
 from degan.storage.artifacts.saved import Saved
 from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
@@ -129,6 +132,18 @@ def test_a_file_generates_as_its_run(mode, tmp_path):
         with np.load(tmp_path / "x.npz") as arrays:
             drawn.append({key: array.tolist() for key, array in arrays.items()})
     assert drawn[0] == drawn[1] == drawn[2]
+
+
+@pytest.mark.slow
+def test_the_file_of_a_pretrained_classifier_needs_no_download(run, tmp_path, monkeypatch):
+    described, network = Saved.load(run, None).description, PretrainedNetwork(2, fine_tune=False)
+    torch.nn.init.normal_(network.head.weight)
+    settings = described.settings | {"classifier": {"name": "pretrained", "image_size": 16}}
+    described = msgspec.structs.replace(described, settings=settings, sample_shape=(3, 16, 16))
+    formats.write_tensors(network, tmp_path / "m.safetensors", described.as_metadata())
+    monkeypatch.delattr(pretrained, "load")
+    images = torch.rand(2, 3, 16, 16)
+    torch.testing.assert_close(degan.load(tmp_path / "m.safetensors")(images), network(images))
 
 
 def test_a_stored_generator_loads_from_its_export(tmp_path):

@@ -113,9 +113,12 @@ def test_a_range_that_the_model_does_not_have_is_asked_for(run, predicted, tmp_p
         assert "--window LOW HIGH" in predicted(run, tmp_path / name).refusal
     found = predicted(run, tmp_path / "narrow.png", tmp_path / "wide.png", "--window", 0, 2550)
     assert found.rows[str(tmp_path / "wide.png")] == found.rows[str(tmp_path / "narrow.png")]
+    assert "not applied" not in found.said
+    assert "not applied" in predicted(run, tmp_path / "narrow.png", "--window", 0, 9).said
     assert "--window" in predicted(run, tmp_path / "wide.png", "--window", 400, 40).refusal
 
 
+@pytest.mark.slow
 def test_runs_without_records_say_what_they_do_not_know(predicted, tmp_path):
     root = dataset(dataset(tmp_path / "data", write_tiff), write_ct)
     run = trained(tmp_path / "run", root, split={"kind": "own"})
@@ -175,6 +178,11 @@ def test_bad_requests_write_nothing(run, photos, predicted, tmp_path):
         degan.Run(run).predict(file, out=file)
 
 
+def test_a_model_says_which_classes_it_has_never_seen(photos, predicted, tmp_path):
+    run = trained(tmp_path / "run", photos, classes=[*CLASSES, "rare"], split={"kind": "own"})
+    assert "without any rare" in predicted(run, photos / "test").said
+
+
 def test_cells_stay_text(predicted, tmp_path):
     kept = ["cat", "3", "-1", "may", "1.png", "T-shirt/top", "HER2+", "ödem", "a b"]
     marked = ["=1+1", "+", "-ve", "@A1", "007", "1e3", "1.50", "1-2", "3/4", "10%", "TRUE", "MARCH1", "'a", " =A1"]
@@ -198,6 +206,7 @@ def test_python_and_npz_have_the_same_answers(run, photos, predicted, tmp_path):
     assert json.dumps(degan.load(run).description["class_names"]) == json.dumps(CLASSES)
 
 
+@pytest.mark.slow
 def test_a_large_array_is_never_in_memory_and_shows_progress(run, predicted, tmp_path, monkeypatch):
     np.savez_compressed(tmp_path / "large.npz", images=np.zeros((130, 300, 300), np.uint8))
     monkeypatch.setattr(running, "time", types.SimpleNamespace(monotonic=iter(range(0, 10**6, 11)).__next__))
