@@ -178,7 +178,8 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
         # A resumed run may have measured a step twice.
         of_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
         if rows := [_recorded(name, of_step[name]) for name in metrics.shown(of_step) if _has_value(of_step[name])]:
-            blocks += [f"As recorded by {who}; on its test data, unless a name says validation:", "\n".join([_HEAD, *rows])]
+            where = " with `degan.score`" if settings.is_script else ", on its test data"
+            blocks += [f"As recorded by {who}{where}:", "\n".join([_HEAD, *rows])]
         found = verdicts[who]
         if found is not None and found.overall is not None and found.step == step:
             blocks.append(f"At {who}: {_against_alone(found.overall)}")
