@@ -12,10 +12,10 @@ TABLE, TARGET = Path("diabetes.csv"), "progression"
 FEATURES = ["age", "sex", "bmi", "bp", "s3", "s5"]
 
 
-def dataset():
-    rows = list(csv.DictReader(TABLE.read_text(encoding="utf-8-sig").splitlines()))
+def dataset(root=TABLE):  # `degan predict` gives a table of new cases here, which needs no targets.
+    rows = list(csv.DictReader(root.read_text(encoding="utf-8-sig").splitlines()))
     inputs = [[row[name] for name in FEATURES] for row in rows]
-    return np.float32(inputs), np.float32([[row[TARGET]] for row in rows])
+    return np.float32(inputs), np.float32([[row.get(TARGET, "nan")] for row in rows])
 
 
 def model():  # Standardise has the mean and deviation of all sites; each site's own would hide how they differ.

@@ -75,7 +75,8 @@ class Saved:
         if isinstance(self.origin, Description):
             return self.origin
         settings, home = self.settings, self.origin / f"w{self.worker}"
-        training = Training(self.name, self.worker, self.step, settings.mode.algorithm, settings.workers)
+        is_alone = "alone" in (self.name, self.chosen)
+        training = Training(self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone)
         return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
 
     @property
