@@ -21,7 +21,7 @@ import degan.settings
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.data.sources import dataset
-from degan.metrics import dinov2_metrics, utility
+from degan.metrics import classifier, dinov2_metrics, utility
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.utility_evaluator import LEAST
 from degan.models.backbone import PretrainedNetwork
@@ -148,6 +148,9 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
         features_s = machine.seconds_of(lambda: network.features(images)) / len(images)
         evaluation_s += samples * features_s
         shared_s = features_s * min(1.2 * len(source), dinov2_metrics.TRAINING + 2 * dinov2_metrics.HELD_OUT)
+    elif settings.classifier is None and run.evaluate_every:
+        judge, some = classifier.Classifier(source.sample_shape, len(source.classes)), batch.samples.cpu()
+        shared_s = machine.seconds_of(lambda: judge(some).sum().backward()) / size * classifier.samples_to_train(source)
     slowdown = machine.slowdown
     return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)
 
@@ -168,8 +171,9 @@ def planned(
     evaluations = snapshots // SNAPSHOTS_AN_EVALUATION if run.evaluate_every else 0
     rest_s = costs.once_s + evaluations * costs.evaluation_s
     steps = max(60 * minutes - rest_s, 30 * minutes) / step_s
-    period = max(1, int(float(f"{min(steps, most_steps or steps) / snapshots:.2g}")))
-    steps = snapshots * period
+    steps = min(steps, most_steps or steps)
+    period = max(1, int(float(f"{steps / snapshots:.2g}")))
+    steps = snapshots * period if steps >= snapshots else max(1, round(steps))
 
     seconds = steps * step_s + rest_s
     students = ", and then the students' time" * isinstance(mode, OneShot)
@@ -192,8 +196,7 @@ def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> 
     if isinstance(settings.classifier, Pretrained):
         held_out = len(whole.read("test")) + len(whole.valid or ())
         return of_discriminant(image_s(settings.classifier, machine), len(source), held_out, machine)
-    some = source.subset(np.arange(min(len(source), settings.data.batch_size))).resized(settings.image_size)
-    costs = costs_of(settings, some, machine)
+    costs = costs_of(settings, source.resized(settings.image_size), machine)
     return planned(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)
 
 

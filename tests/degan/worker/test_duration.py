@@ -30,3 +30,7 @@ def test_slow_evaluations_leave_half_of_the_minutes_to_training_and_are_told():
 
 def test_a_short_first_run_is_not_stretched():
     assert plan_of(Costs(0.001, 0, 0), 10, most_steps=2000).run["steps"] == 2000
+
+
+def test_long_steps_are_few():
+    assert plan_of(Costs(200, 0, 0), 10).run["steps"] == 3
