@@ -132,7 +132,7 @@ def obtain(train: Source) -> Classifier:
         CacheError: the cache folder cannot be written, or another process holds it for half an hour.
         DataError: a sample cannot be read.
     """
-    path = cache_folder("classifiers") / f"{_key(train)}.safetensors"
+    path = _path(train)
     with locked(path.with_suffix(".lock"), _LOCK_TIMEOUT_S, "training the classifier"):
         classifier = _read(path, train)
         if classifier is None:
@@ -154,8 +154,7 @@ def train_classifier(train: Source) -> Classifier:
         raise DataError(f"the metrics' classifier cannot learn from {len(train)} training samples; add some")
     log.info("training the classifier for the metrics on %d samples (once)", len(train))
     random = np.random.default_rng(_SEED)
-    per_epoch = min(len(train), _LARGEST_EPOCH)
-    epochs = min(max(round(_SAMPLES_SEEN / per_epoch), _EPOCHS[0]), _EPOCHS[1])
+    epochs, per_epoch = _length(train)
     take = _taker(train)
     batches = [batch for _ in range(epochs) for batch in _batches(random.permutation(len(train))[:per_epoch])]
     with _own_torch_state():
@@ -173,6 +172,18 @@ def train_classifier(train: Source) -> Classifier:
             loss.backward()
             optimiser.step()
     return _frozen(classifier)
+
+
+def _length(train: Source) -> tuple[int, int]:
+    """The epochs of the training, and the samples in each."""
+    per_epoch = min(len(train), _LARGEST_EPOCH)
+    return min(max(round(_SAMPLES_SEEN / per_epoch), _EPOCHS[0]), _EPOCHS[1]), per_epoch
+
+
+def samples_to_train(train: Source) -> int:
+    """On how many samples `obtain` would train; 0 where the cache has the classifier."""
+    epochs, per_epoch = _length(train)
+    return 0 if _path(train).exists() else epochs * per_epoch
 
 
 def _taker(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
@@ -216,6 +227,10 @@ def _frozen(classifier: Classifier) -> Classifier:
 
 
 # --- the cache ----------------------------------------------------------------------------------
+
+
+def _path(train: Source) -> Path:
+    return cache_folder("classifiers") / f"{_key(train)}.safetensors"
 
 
 def _key(train: Source) -> str:
