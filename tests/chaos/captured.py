@@ -30,8 +30,9 @@ def raw(node: Node) -> bytes:
 
 def entries(node: Node) -> list[Written]:
     """In the order of their writing, also those that were trimmed since. The run has no key."""
-    added = (words for words in _commands(raw(node)) if words[0].upper() == b"XADD" and words[-4] == b"h")
-    return [Written(words[1].decode(), decode_header(words[-3]), words[-1]) for words in added]
+    added = (words for words in _commands(raw(node)) if words[0].upper() == b"XADD" and b":doctor:" not in words[1])
+    # An empty entry ends a round of a board.
+    return [Written(words[1].decode(), decode_header(words[-3]), words[-1]) for words in added if words[-3]]
 
 
 def _commands(data: bytes) -> Iterator[list[bytes]]:

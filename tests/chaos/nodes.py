@@ -41,6 +41,8 @@ class Node:
         durable = ["--appendonly", "yes", "--appendfsync", "everysec"] if self._is_durable else ["--appendonly", "no"]
         command = [
             *(find("redis").path, "--port", str(self.port), "--bind", "127.0.0.1", "--save", "", *durable),
+            # A rewrite would drop the history that `tests.chaos.captured` reads.
+            *("--auto-aof-rewrite-percentage", "0"),
             *("--maxmemory-policy", "noeviction", "--dir", str(self.folder), "--logfile", str(self.folder / "log.txt")),
         ]
         self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

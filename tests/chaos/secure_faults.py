@@ -41,12 +41,19 @@ def at_sync(point):
 def sites(trial: Trial, least: int | str = 3, *more: str, code: str = "") -> Iterator[Fleet]:
     """A started fleet; at the end of the block all four train, stop, and have the same weights."""
     settings = (*SETTINGS, f"privacy.secure_sum={least}", *more)
-    with trial.fleet(4, settings=settings, mode="federated", is_durable=True, has_relay=True, code=code) as fleet:
+    with trial.fleet(
+        4, settings=settings, mode="federated", is_durable=True, has_relay=True, code=code, pace=30
+    ) as fleet:
         for number in ALL:
             fleet.start(number)
         yield fleet
         newest = max(map(fleet.step, ALL))
-        fleet.wait(lambda: any(len(cards) == 4 for cards in opened(fleet, newest + 1)), "a sum of all four")
+
+        def has_all() -> bool:
+            lines = [line for number in ALL for line in fleet.stats(number)[-1:]]
+            return any(line["step"] > newest and line["answered"] == 4 for line in lines)
+
+        fleet.wait(has_all, "a sum of all four")
         trial.check_end(fleet, is_alike=True)
         check_wire(trial, fleet, 4 if least == "all" else int(least))
 
@@ -63,7 +70,7 @@ def sent(fleet: Fleet, kind: str, worker: int | None = None, round: int | None =
 
 
 def _writer(one: Written) -> int:
-    return int(re.search(r":w?(\d+):", one.key)[1])
+    return int(re.search(r":(\d+):", one.key)[1])
 
 
 def opened(fleet: Fleet, first_round: int = 0) -> list[list]:
@@ -173,6 +180,7 @@ def relay_restarts(trial: Trial) -> None:
         fleet.until_done(1)
         if ":kill" in trial.script:
             shutil.rmtree(fleet.nodes[0].folder / "appendonlydir")
+            fleet.inject("redis0@step1:back")
         fleet.until_done(2)
         fleet.advance(ALL, 3)
 
@@ -230,7 +238,7 @@ def scenarios() -> list[Scenario]:
             f"{before}:kill",
         ),
         one(27, "the relay restarts from its disk", same, relay_restarts, f"redis0@step{AT}:restart:1s"),
-        one(27, "the relay restarts empty", same, relay_restarts, f"redis0@step{AT}:kill:1s"),
+        one(27, "the relay restarts empty", same, relay_restarts, f"redis0@step{AT}:kill"),
         one(27, "the relay is away for longer than a lease", same, relay_restarts, f"redis0@step{AT}:restart:6s"),
         one(27, "all sites are killed, and resume", same, all_resume),
     ]
