@@ -34,6 +34,12 @@ class Calls:
         self._contexts = {node: Context(1, node, {}, RecordDict(), {}) for node in nodes}
 
     def send_and_receive(self, messages, timeout=None):
+        messages = list(messages)
+        for message in messages:
+            # A site changes its configuration, which the messages of a stage may share.
+            content = message.content
+            configs = {name: ConfigRecord(dict(record)) for name, record in content.config_records.items()}
+            message.content = RecordDict({**content, **configs})
         return [self._app(message, self._contexts[message.metadata.dst_node_id]) for message in messages]
 
 
