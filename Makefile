@@ -102,7 +102,7 @@ quality: $(VENV)/ready
 	$(BIN)/python benchmarks/quality.py --budget-s 3600
 
 chaos: $(VENV)/ready
-	@echo "== 20 faults, done to real workers over real Redis servers; the table also as runs/chaos/chaos.json"
+	@echo "== 27 faults, done to real workers over real Redis servers; the table also as runs/chaos/chaos.json"
 	$(BIN)/python -m tests.chaos
 
 soak: $(VENV)/ready

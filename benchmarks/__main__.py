@@ -23,6 +23,7 @@ NAMES = (
     "gossip",
     "rules",
     "secure",
+    "secure_sum",
     "pool",
     "peers",
     "plain_loop",

@@ -67,6 +67,7 @@ class Still:
     sample_shape = (1, 28, 28)
     classes, samples, rate = 10, 1, 0.0
     trained_modules: dict = {}
+    starts_alike, own_pass, summed = True, None, None
 
     def __init__(self, values: int):
         self.size, self.sizes = values, {"network": values}
