@@ -28,6 +28,8 @@ from degan.settings.schema.script import Script
 
 # How long a live worker may take for one pass.
 LONGEST_PASS_S = 7 * 86_400.0
+# How long workers wait for a script that has not reached its loop; and on one machine, where they see it running.
+START_S, LOCAL_START_S = 600.0, 15.0
 # The algorithms of degan that do more than train and average, each with what it needs.
 NEEDS = {
     "fedprox": "corrects each gradient",
@@ -82,9 +84,9 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, sets_steps: 
     _add(block, {"split": {"kind": "own"}})
 
     roots = block.get("root")
-    _add(data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": 60.0})
+    _add(data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": START_S})
     if isinstance(data["peers"], int) and data["peers"] > 1:
-        # The workers of this machine begin without one whose script has failed.
+        # The workers of a launcher begin without one whose script has failed.
         bus.setdefault("begin_with", 1)
 
     if mode is not None and "local_steps" in mode.__struct_fields__:
@@ -175,6 +177,12 @@ def check_steps(settings: Experiment) -> None:
         raise SettingsError(
             "run.steps: missing; all machines must know the number of passes before they run the script, so set it"
         )
+
+
+def on_one_machine(settings: Experiment) -> Experiment:
+    """The settings for `degan local`."""
+    is_default = settings.is_script and settings.connect_timeout_s == START_S
+    return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_S) if is_default else settings
 
 
 def with_steps(settings: Experiment, steps: int) -> Experiment:

@@ -22,6 +22,8 @@ from degan.worker.console import Console
 from degan.worker.isolation import IsolatedError
 from degan.worker.process.origin import OWN_PROCESS, Origin
 from degan.worker.process.signals import Signals, ThreadSignals
+from degan.worker.script import environment
+from degan.worker.script.starting import Starting
 
 
 def _parser() -> Parser:
@@ -90,7 +92,7 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
     is_script = code_option.is_script(arguments.code)
-    if is_script and arguments.number is None and "TORCHELASTIC_RUN_ID" in os.environ:
+    if is_script and arguments.number is None and environment.is_under_torchrun():
         raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
     number, source = worker_number(arguments.number, settings.workers, os.environ, platform.node())
     console.belong_to(number, settings.seats)
@@ -103,6 +105,8 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
     for line in [] if is_script else size_warnings(settings.workers, os.environ):
         console.warn(line)
 
+    # Under torchrun only rank 0 shows it.
+    starting = Starting(out / f"w{number}") if is_script and not environment.is_other_rank() else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code
@@ -123,9 +127,9 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
         from degan.worker.script import run
 
         command = [code_option.parted(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
-        if run.is_other_rank():
+        if starting is None:
             return run.follow(settings, number, command)
-        code = run.run(incarnation, command, arguments.dry_run)
+        code = run.run(incarnation, command, starting, arguments.dry_run)
     elif arguments.dry_run:
         incarnation.dry_run()
     else:

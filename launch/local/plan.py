@@ -186,7 +186,7 @@ def make(
     Raises:
         UsageError: one line with the error and its fix.
     """
-    experiment = experiment_of(file, workers, overrides, code)
+    experiment = script.on_one_machine(experiment_of(file, workers, overrides, code))
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)

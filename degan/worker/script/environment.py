@@ -58,6 +58,11 @@ def is_under_torchrun() -> bool:
     return "TORCHELASTIC_RUN_ID" in os.environ
 
 
+def is_other_rank() -> bool:
+    """Whether torchrun has started this worker's command, and not as rank 0."""
+    return is_under_torchrun() and os.environ.get("RANK", "0") != "0"
+
+
 def of_ranks(ranks: int) -> list[dict[str, str]]:
     """The variables that torchrun would give to each of so many processes on this machine."""
     with socket.socket() as probe:

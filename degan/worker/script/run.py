@@ -22,16 +22,12 @@ from degan.worker.incarnation import Incarnation
 from degan.worker.script import environment, rounds, site
 from degan.worker.script.place import at_line
 from degan.worker.script.site import Site, StopScript
+from degan.worker.script.starting import Starting
 
 # How long the other ranks may run on after rank 0.
 RANKS_END_S = 60.0
 POLL_S, SAME_ERROR_S = 0.2, 10.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-
-
-def is_other_rank() -> bool:
-    """Whether torchrun has started this worker's command, and not as rank 0."""
-    return environment.is_under_torchrun() and os.environ.get("RANK", "0") != "0"
 
 
 def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
@@ -49,11 +45,13 @@ def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
     return 0
 
 
-def run(first: Incarnation, command: Sequence[str], is_dry: bool = False) -> int:
+def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False) -> int:
     """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
     settings, script = first.settings, command[0]
     # The script may change the folder.
-    here = Site(dataclasses.replace(first, out=first.out.absolute()), [os.path.abspath(script), *command[1:]], is_dry)
+    here = Site(
+        dataclasses.replace(first, out=first.out.absolute()), [os.path.abspath(script), *command[1:]], starting, is_dry
+    )
     os.environ.update(environment.of_site(settings, first.worker))
     rounds.forget()
     site.install(here)
@@ -64,6 +62,7 @@ def run(first: Incarnation, command: Sequence[str], is_dry: bool = False) -> int
     first.console.write("stage", f"starting: running {Path(script).name}")
     with _other_ranks(here):
         ending = _execute(command)
+        starting.end()
         if isinstance(ending, KeyboardInterrupt) and not here.has_started:
             raise ending
         error = here.failure or _error_of(ending, script)

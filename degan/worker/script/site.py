@@ -28,6 +28,7 @@ from degan.worker.console import Console
 from degan.worker.incarnation import Incarnation
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.script.setup import ScriptSetup
+from degan.worker.script.starting import Starting
 from degan.worker.script.turns import Ended, Exited, Finished, Left, Stopped, ToScript, ToWorker, Train, Trained, Turns
 from degan.worker.setup import Setup
 
@@ -42,6 +43,7 @@ class Site:
     Args:
         first: the worker's first incarnation.
         command: the script with its arguments; also an attribute.
+        starting: ends when the loop begins.
         is_dry: whether the worker only checks the script's networks.
 
     Attributes:
@@ -56,14 +58,14 @@ class Site:
 
     learner: ScriptLearner
 
-    def __init__(self, first: Incarnation, command: Sequence[str], is_dry: bool = False):
+    def __init__(self, first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
         self.command, self.folder, self.began_s = list(command), Path.cwd(), time.time()
         self.step = self.next_step = self.passes = 0
         self.kept: list[Kept] = []
         self.is_restored = False
         self.failure: UsageError | None = None
-        self._first, self._is_dry = first, is_dry
+        self._first, self._starting, self._is_dry = first, starting, is_dry
         self._turns = Turns()
         self._setup: ScriptSetup | None = None
         # The worker's newest message, which it waits to have answered; None before `start`.
@@ -99,6 +101,7 @@ class Site:
 
     def start(self) -> ToScript:
         """Start the worker; returns its first message."""
+        self._starting.await_others(self.console.log)
         threading.Thread(target=self._work, name="degan-worker", daemon=True).start()
         return self.answer(None)
 

@@ -145,6 +145,22 @@ def test_the_others_begin_without_a_script_that_does_not_fit(sites, line, said):
     assert said in last and (run.line_of("for epoch in") in last or "never" in said)
 
 
+def test_workers_of_one_folder_wait_for_a_script_that_is_still_reading_its_data(sites):
+    before = (
+        "import time, degan.worker.script.starting as starting; starting.TELL_AFTER_S = 0; save('ready')\n"
+        "while W == 1 and not os.path.exists(f'{HERE}/go'): time.sleep(0.01)"
+    )
+    run = sites(2, "bus.begin_with=1", "connect_timeout_s=5", before=before)
+    (run.run / "w1").mkdir(parents=True)
+    slow = run.start(1)
+    wait_for(lambda: run.has_saved("ready", 1), "the slow script")
+    first = run.start(0)
+    first.until("waiting for worker 1, whose script has not reached degan.rounds")
+    (run.folder / "go").touch()
+
+    assert (first.end(), slow.end()) == (0, 0) and run.has_saved("top0", 1)
+
+
 def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
     wait = "import time\nwhile epoch == 1 and W == 0 and not os.path.exists(f'{HERE}/go'): time.sleep(0.01)"
     run = sites(2, "bus.begin_with=1", "connect_timeout_s=0.5", "bus.lease_s=3", "run.steps=6", inside=wait)

@@ -1,0 +1,47 @@
+"""Workers that share a run folder wait until each script has reached its loop, or has ended.
+
+A script may read its data for an hour first. The rendezvous cannot tell it from one that has failed, and would begin
+without it. A lock can: the system frees it however the process ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from degan.settings.script import LONGEST_PASS_S
+from degan.utils.locks import POLL_S, acquire, is_locked
+
+FILE = "starting"
+TELL_AFTER_S = 5.0
+
+
+class Starting:
+    """Shows that a worker's script has not reached its loop, if the worker's folder exists, as under a launcher."""
+
+    def __init__(self, home: Path):
+        self._path, self._file = home.absolute() / FILE, None
+        with contextlib.suppress(OSError):
+            self._file = acquire(self._path, timeout_s=4 * POLL_S)
+
+    def end(self) -> None:
+        if self._file is not None:
+            # The script's forks have the lock too, so the file itself must go.
+            self._path.unlink(missing_ok=True)
+            self._file.close()
+            self._file = None
+
+    def await_others(self, log: Callable[[str], None]) -> None:
+        """As `end`, and wait for the other workers of the run folder."""
+        self.end()
+        began_s, has_told = time.monotonic(), False
+        while others := [path.parent.name[1:] for path in self._path.parents[1].glob(f"w*/{FILE}") if is_locked(path)]:
+            waited_s = time.monotonic() - began_s
+            if waited_s > LONGEST_PASS_S:
+                return
+            if waited_s > TELL_AFTER_S and not has_told:
+                has_told = True
+                log(f"waiting for worker {', '.join(sorted(others))}, whose script has not reached degan.rounds")
+            time.sleep(POLL_S)
