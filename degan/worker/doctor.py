@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 import degan.settings
 from degan import user_code
+from degan.errors import UsageError
 from degan.settings import code_option
 from degan.utils import console
 from degan.utils.paths import run_folder
@@ -48,9 +49,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def command(file: str | None, overrides: Sequence[str], code: str | None, is_json: bool, out: str | None) -> int:
     """As `main`, with the options by their names. Raises UsageError."""
+    if code_option.is_script(code):
+        raise UsageError(
+            "the doctor needs the networks, which only a running script has; check a site by degan join --check, or a "
+            "worker by degan worker N --script FILE --dry-run"
+        )
     chosen = degan.settings.chosen_file(file, os.environ)
     settings = degan.settings.load(chosen, overrides, code=code)
     user_code.use(code)
+    if settings.is_script:
+        user_code.check_used(settings)
     # Torch takes seconds to load; a mistyped key is reported before that.
     from degan.worker.checkup import check
 
