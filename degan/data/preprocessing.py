@@ -78,8 +78,8 @@ def of_run(
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
     scales = dict(history.scales) if history else _stored_scales(found.scales if found else {})
     reading = history.reading if history else LATEST if is_current else None
-    if origin == "files" and isinstance(data.split, Own) and reading not in (None, FIRST):
-        # As at the sites that have CT.
+    if origin == "files" and isinstance(data.split, Own) and history is None and is_current:
+        # The organiser has read no data, but every site scales CT so.
         scales.setdefault(CT, HOUNSFIELD)
 
     steps = Preprocessing(origin=origin, ranges={kind: (one.low, one.high) for kind, one in scales.items()})
