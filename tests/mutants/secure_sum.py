@@ -1,0 +1,39 @@
+"""Mutants of the secure sum."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Mutant
+
+MASKS = "degan/runtime/secure_sum/masks.py"
+PURE = "tests/degan/runtime/test_secure_sum.py::test_"
+
+MUTANTS = (
+    Mutant(
+        "the masks do not depend on the model that a site was given",
+        MASKS,
+        "[attempt.nonce.hex(), asked.hex(), told,",
+        "[attempt.nonce.hex(), told,",
+        f"{PURE}a_leader_that_tells_one_site_something_else_gets_noise",
+    ),
+    Mutant(
+        "an opened update can enter another sum",
+        MASKS,
+        "        self.forget()\n        return seed",
+        "        self._sealed = None\n        return seed",
+        f"{PURE}an_update_enters_one_sum_and_a_nonce_is_answered_once",
+    ),
+    Mutant(
+        "a site leaves the size of the cohort to the leader",
+        MASKS,
+        "if len(cards) < self.least:",
+        "if len(cards) < 2:",
+        f"{PURE}a_site_refuses_a_cohort_that_is_small_padded_or_forged",
+    ),
+    Mutant(
+        "a site sends its seed after its lease",
+        "degan/runtime/secure_sum/member.py",
+        "if not self._link.rendezvous.lease.is_held:",
+        "if False:",
+        "tests/degan/modes/test_secure_rounds.py::test_without_its_lease_a_site_sends_no_seed_and_all_train_again",
+    ),
+)
