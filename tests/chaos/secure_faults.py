@@ -175,6 +175,18 @@ def too_few(trial: Trial) -> None:
         fleet.resume(3)
 
 
+def stopped_with_too_few(trial: Trial) -> None:
+    """The signal comes in the round that the frozen site makes void."""
+    with sites(trial, "all") as fleet:
+        fleet.wait(lambda: sent(fleet, "masked", 1, AT), f"a vector of round {AT}")
+        fleet.incarnation(0).signal(signal.SIGUSR2)
+        trial.expect(fleet.incarnation(0).end(40) == 0, "the leader has not ended well")
+        for number in ALL:
+            fleet.incarnation(number).kill()
+        for number in ALL:
+            fleet.resume(number)
+
+
 def relay_restarts(trial: Trial) -> None:
     with sites(trial) as fleet:
         fleet.until_done(1)
@@ -236,6 +248,13 @@ def scenarios() -> list[Scenario]:
             "no sum until it is accepted",
             identity_changes,
             f"{before}:kill",
+        ),
+        one(
+            26,
+            "all are to stop, and too few are left",
+            "no hang",
+            stopped_with_too_few,
+            f"{before}:stop:12s",
         ),
         one(27, "the relay restarts from its disk", same, relay_restarts, f"redis0@step{AT}:restart:1s"),
         one(27, "the relay restarts empty", same, relay_restarts, f"redis0@step{AT}:kill"),

@@ -16,6 +16,13 @@ MUTANTS = (
         f"{PURE}a_leader_that_tells_one_site_something_else_gets_noise",
     ),
     Mutant(
+        "a copied key makes two masks cancel",
+        MASKS,
+        "context + pair)",
+        "context)",
+        f"{PURE}a_site_that_shows_the_key_of_another_uncovers_no_third",
+    ),
+    Mutant(
         "an opened update can enter another sum",
         MASKS,
         "        self.forget()\n        return seed",

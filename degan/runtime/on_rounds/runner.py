@@ -70,9 +70,9 @@ from degan.runtime.rehearsal import Rehearsal, rehearse
 from degan.runtime.secure_sum import sites
 from degan.runtime.secure_sum.aggregator import DECLINE, SEED
 from degan.runtime.secure_sum.before_training import MaskedSumOverSites
-from degan.runtime.secure_sum.counters import CountedVectors
 from degan.runtime.secure_sum.leader import SecureLeader
 from degan.runtime.secure_sum.member import ATTEMPT, SecureMember
+from degan.runtime.secure_sum.vectors import SecureVectors
 from degan.runtime.sums import SumOverSites
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
@@ -123,7 +123,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         self.driver = Driver(settings, self._me, self._training)
 
         self._cohort = Cohort(link, peer_info)
-        self._shared = (CountedVectors if keyring else SharedVectors)(link, self._training)
+        self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
         self._swaps = swaps.Swaps(link, learner, swapped_of(settings, learner))
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)

@@ -254,7 +254,7 @@ class SharedVectors(HeldVectors):
         version, is_start = version_of(received), received.kind == "round_start"
         if not is_start:
             self.receipts.settle(received.fields)
-        if version == self.version and (is_start or self.is_apart):
+        if self._holds(received) and (is_start or self.is_apart):
             return
         if is_start and not self.is_apart:
             steps = whole(received.fields, "steps")
@@ -266,6 +266,10 @@ class SharedVectors(HeldVectors):
         else:
             self._read_state(received, received.kind, received.round)
         self.receipts.adopt(received.fields, version[1])
+
+    def _holds(self, received: Received) -> bool:
+        """Whether this worker has the shared vectors that an announcement names."""
+        return version_of(received) == self.version
 
     def _settle(self) -> None:
         """As the leader: tell the algorithm if this worker's own answer is not in the shared vectors."""

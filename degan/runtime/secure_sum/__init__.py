@@ -11,7 +11,7 @@ If a vector is missing, nobody opens: the leader names those that have answered,
 | `masks` | cards, masks, and all that a site checks before it answers; no I/O |
 | `aggregator` | the leader's sum; no I/O |
 | `contract` | what `merge` gets, and the algorithms that are refused |
-| `counters` | the networks' integer buffers, which enter the sum too |
+| `vectors` | the shared vectors, with the networks' counters |
 | `sites` | the cards of the workers that are here |
 | `member`, `leader` | the two sides of a round |
 | `before_training` | the masked sum of `degan.runtime.sums` |

@@ -85,7 +85,7 @@ class SecureLeader(Leader):
             self._open(step, attempt, cohort, aggregator)
         self._rounds.close_round(MASKED, step, first.values())
         self._rounds.close_round(DECLINE, step, ())
-        return Gathered(aggregator, {}, losses, is_unheard=False)
+        return Gathered(aggregator, {}, losses, is_unheard=not first)
 
     def _call(self, step: int, cohort: list[int]) -> Attempt:
         """Announce a new attempt."""

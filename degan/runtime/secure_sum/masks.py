@@ -1,8 +1,8 @@
 """One process of a site: its card, its masks, and all that it checks before it answers. No I/O.
 
 A mask is the AES-256-CTR stream of a seed. The own seed is random. A pair seed is HKDF-SHA256 of the pair's X25519
-secret and a hash of the whole attempt, with the digest of the asked vectors that each site computes itself. So pair
-masks cancel only among sites that were told the same.
+secret, its two seats, and a hash of the whole attempt, with the digest of the asked vectors that each site computes
+itself. So pair masks cancel only among sites that were told the same.
 """
 
 from __future__ import annotations
@@ -169,13 +169,13 @@ class Keyring:
             self.verify(card)
         self.tell_fingerprint()
         context = sha256(json.dumps(["degan mask 1", [card.text(self._study) for card in cards], facts]).encode())
-        return [
-            Mask(
-                HKDF(SHA256(), SEED_BYTES, None, context).derive(self._secrets[card]),
-                np.add if self.card.seat < card.seat else np.subtract,
-            )
-            for card in others
-        ]
+        return [self._pair_mask(card, context) for card in others]
+
+    def _pair_mask(self, other: Card, context: bytes) -> Mask:
+        # Without the seats, a site that shows another's key as its own would make two masks of a third cancel.
+        pair = json.dumps(sorted([self.card.seat, other.seat])).encode()
+        seed = HKDF(SHA256(), SEED_BYTES, None, context + pair).derive(self._secrets[other])
+        return Mask(seed, np.add if self.card.seat < other.seat else np.subtract)
 
 
 class Masker:

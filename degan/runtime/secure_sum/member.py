@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from typing import Any
 
 import msgspec
@@ -13,11 +12,10 @@ from degan.errors import UsageError
 from degan.runtime.on_rounds.layout import MASKED
 from degan.runtime.on_rounds.member import Member
 from degan.runtime.secure_sum.aggregator import DECLINE, SEED
-from degan.runtime.secure_sum.counters import CountedVectors
 from degan.runtime.secure_sum.fixed_point import FixedPoint, RangeError, Update
-from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedError, sha256
+from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedError
+from degan.runtime.secure_sum.vectors import SecureVectors
 from degan.training import names
-from peers.codecs.base import as_bytes
 from peers.rounds.rounds import term_of
 from peers.types import Received
 
@@ -31,13 +29,13 @@ class SecureMember(Member):
     """One worker as a member, from the main thread.
 
     Args:
-        parts: as of `Member`, with `CountedVectors`.
+        parts: as of `Member`, with `SecureVectors`.
 
     Attributes:
         masker: has this worker's update.
     """
 
-    _shared: CountedVectors
+    _shared: SecureVectors
 
     def __init__(self, keyring: Keyring, encoding: FixedPoint, *parts: Any):
         super().__init__(*parts)
@@ -54,7 +52,7 @@ class SecureMember(Member):
         """
         step, found = self._driver.algorithm.t, self._link.rehearsal
         # A leader that names different rounds must not get updates with different learning rates into one sum.
-        digest = sha256(struct.pack("<d", self._driver.algorithm.lr_share), as_bytes(self._shared.question))
+        digest = self._shared.digest_of_question(self._driver.algorithm.lr_share)
         # The answer of a custom algorithm may depend on more than that.
         if digest == self.masker.asked and not self._link.mode.is_own:
             self._log(f"round {step}: the model is that of the round before, whose update has entered no sum yet")

@@ -21,6 +21,7 @@ def statement(settings: Experiment) -> list[str]:
         "dishonest leader or relay can arrange that (privacy.secure_sum: all prevents it)" * (not is_all),
         "each site's number of samples" * is_sent(settings, "samples"),
         "the weights with which one site's script begins" * is_sent(settings, "initial"),
+        "what a run folder has, from whoever collects it, as degan hosts does" * (settings.security.study is None),
         "who takes part in a round, and when",
     ]
     return [

@@ -58,6 +58,14 @@ def test_a_gan_with_local_discriminators_has_the_plain_generator_and_the_mean_of
     assert batches(found) == {6} and batches(expected) <= {4, 8}
 
 
+def test_initial_weights_that_differ_in_their_last_bits_void_no_round():
+    fleet = Fleet(secure(experiment(3, local_steps=1)), memory_buses(3))
+    whole = 0, fleet.pairs[1].size
+    fleet.pairs[1].load_parameters(whole, np.nextafter(fleet.pairs[1].parameters(whole), np.float32(9)))
+    assert_same_model(fleet.run(1))
+    assert fleet.stats[0]["void_rounds"] == 0
+
+
 def test_a_site_out_of_range_declines_and_the_others_mask_again_without_training():
     settings = secure(experiment(4, local_steps=1))
     fleet = Fleet(settings, memory_buses(4), attacks={2: Attack("nan")})

@@ -194,6 +194,15 @@ def test_a_site_refuses_a_cohort_that_is_small_padded_or_forged():
         sites.mask(0, Attempt.among((own, second, sites.keyring(2).card)))
 
 
+def test_a_site_that_shows_the_key_of_another_uncovers_no_third():
+    sites = Sites()
+    own, copied = Identities(sites.settings, 0, None), sites.keyrings[2].card
+    card = msgspec.structs.replace(copied, seat="0", identity=own.pinned["0"])
+    card = msgspec.structs.replace(card, signature=own.key.sign(card.text(sites.settings.name).encode()))
+    alone = sites.sum({1: Attempt.among((card, sites.keyrings[1].card, copied))})
+    assert not alone.close() and sites.encoding.parts(alone.release()[0])[1].std() > 2**30
+
+
 # --- identities -----------------------------------------------------------------------------------
 
 

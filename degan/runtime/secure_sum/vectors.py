@@ -1,11 +1,12 @@
-"""The networks' integer buffers, such as BatchNorm's count of batches, under a secure sum.
+"""The shared vectors under a secure sum: bitwise those of the leader, and with the networks' counters.
 
-In plain rounds all workers take the leader's, which are of its own training. Here they belong to the shared vectors:
-their changes enter the sum, and the rounded mean counts.
+The counters are integer buffers, such as BatchNorm's count of batches. In plain rounds all workers take the leader's,
+which are of its own training. Here their changes enter the sum, and the rounded mean counts.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 
 import numpy as np
@@ -15,19 +16,24 @@ from degan.runtime.on_rounds.aggregator import Aggregator
 from degan.runtime.on_rounds.layout import buffer_counters
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.peer_fields import counters
+from degan.runtime.on_rounds.recovery import Version, version_of
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.secure_sum.aggregator import SecureAggregator
+from degan.runtime.secure_sum.masks import sha256
 from degan.runtime.training import Training
+from peers.codecs.base import as_bytes
 from peers.session.states import Vectors
 from peers.types import Received
 
 
-class CountedVectors(SharedVectors):
+class SecureVectors(SharedVectors):
     """The shared vectors with the shared counters."""
 
     def __init__(self, link: Link, training: Training):
         super().__init__(link, training)
         self._counts = buffer_counters(self._learner)
+        # The incarnation of the leader from which this worker has last read, and the version that it named.
+        self._source: tuple[str, Version] | None = None
 
     def start(self, driver: Driver) -> None:
         super().start(driver)
@@ -45,6 +51,10 @@ class CountedVectors(SharedVectors):
         super().release()
         self._learner.load({}, self._counts)
 
+    def digest_of_question(self, lr_share: float) -> bytes:
+        """Of all that a leader decides about this worker's training."""
+        return sha256(json.dumps([lr_share, self._counts]).encode(), as_bytes(self.question))
+
     def counted(self) -> np.ndarray:
         """After an answer: how much each counter has changed, float64."""
         return np.array([count - self._counts[name] for name, count in buffer_counters(self._learner).items()], float)
@@ -60,9 +70,15 @@ class CountedVectors(SharedVectors):
         public = {name: 0.0 if name in self._learner.sizes else count for name, count in (extras or {}).items()}
         super()._post(board, step, vectors, kept, public | {name: float(one) for name, one in self._counts.items()})
 
+    def _holds(self, received: Received) -> bool:
+        # Initial weights that two hosts have computed may differ in their last bits, and then no masks would cancel.
+        is_exact = self.is_apart or self._source == (received.incarnation, self.version)
+        return is_exact and super()._holds(received)
+
     def _look_up(
         self, received: Received, board: str, round: int, wanted: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
         vectors, extras = super()._look_up(received, board, round, wanted)
         self._counts = counters(extras, self._counts, f"the model of worker {received.sender}")
+        self._source = received.incarnation, version_of(received)
         return vectors, extras
