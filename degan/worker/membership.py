@@ -75,9 +75,11 @@ class CompanyKeeper:
         if not isinstance(mode, Serves) or mode.serve(step):
             return True
 
+        may_train_alone = not self._settings.privacy.has_secure_sum
+
         # Peers that are ahead may have reached the end, or an agreed stop.
         def is_ending() -> bool:
-            return mode.company().has_finished or mode.is_stopping(steps)
+            return mode.company().has_finished or mode.is_stopping(steps) and may_train_alone
 
         if not is_ending():
             save(step)
@@ -87,7 +89,7 @@ class CompanyKeeper:
             else:
                 self._log(f"no other worker is here after step {step}; waiting for one (bus.on_isolation: wait)")
         while not is_ending() and not mode.serve(step):
-            if is_stopped():
+            if is_stopped() or mode.is_stopping(steps) and not may_train_alone:
                 return False
             self._watch()
             time.sleep(POLL_S)
