@@ -19,6 +19,7 @@ from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
+from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
@@ -183,6 +184,15 @@ def on_one_machine(settings: Experiment) -> Experiment:
     """The settings for `degan local`."""
     is_default = settings.is_script and settings.connect_timeout_s == START_S
     return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_S) if is_default else settings
+
+
+def holds_rounds_open(settings: Experiment) -> bool:
+    """Whether a round with fewer answers than `bus.min_peers` waits for members that resume.
+
+    The others' passes may have taken hours, and would be lost.
+    """
+    has_deadline = not isinstance(settings.mode, InRounds) or settings.mode.deadline.floor_s < LONGEST_PASS_S
+    return settings.is_script and bool(settings.bus.min_peers) and not (has_deadline or settings.privacy.has_secure_sum)
 
 
 def with_steps(settings: Experiment, steps: int) -> Experiment:

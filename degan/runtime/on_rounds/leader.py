@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from degan.algorithms import Vectors
@@ -19,6 +19,7 @@ from degan.runtime.on_rounds.peer_fields import mean_losses
 from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
+from degan.settings.script import holds_rounds_open
 from peers.rounds.rounds import Awaited
 from peers.types import Received
 
@@ -141,9 +142,29 @@ class Leader:
         aggregator, awaited = self._aggregation.begin(self._shared.model, len(round.cohort)), self._awaited(round)
         if own is not None:
             aggregator.add(Received("result", self._me, "", round.step, values=own))
-        answered = self._rounds.gather(awaited, aggregator.add)
+        answered = self._rounds.collect(awaited, aggregator.add)
+        while (returned := self._await_return(awaited, answered)) is not None:
+            answered |= self._rounds.collect(returned, aggregator.add)
+        self._rounds.close_round(awaited.kind, awaited.round, answered.values())
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
         return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)
+
+    def _await_return(self, awaited: Awaited, answered: Collection[int]) -> Awaited | None:
+        """The answers that may still come, once `bus.min_peers` are back; None where the round needs no more."""
+        settings, roster, step = self._link.settings, self._rounds.roster, awaited.round
+        missing = [worker for worker in awaited.senders if worker not in answered]
+        if not holds_rounds_open(settings) or not missing or len(answered) >= settings.bus.min_peers:
+            return None
+
+        def are_back() -> bool:
+            are_catching_up = set(missing) & set(roster.live()) - set(roster.members())
+            return not roster.lacking(step) and not are_catching_up
+
+        roster.until(are_back, lambda: f"workers {', '.join(map(str, missing))} to resume round {step} (bus.min_peers)")
+        senders = [worker for worker in missing if worker in roster.members(step)]
+        if not senders or self._is_deposed():
+            return None
+        return awaited._replace(senders=senders, incarnations=roster.incarnations())
 
     def _choose(self, live: list[int]) -> list[int]:
         """The cohort that the algorithm wants, out of the workers that are here."""

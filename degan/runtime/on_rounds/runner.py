@@ -20,7 +20,8 @@ that may lead read the model in every k-th round as well. The optimisers' moment
 workers that may lead keep G's moving average, in which a round counts as `local_steps` steps. The rounds that a worker
 has not read count with the next one.
 
-A restarted worker takes part in the next round. A worker that was too slow for a round continues with the newest round.
+A restarted worker takes part in the next round, or in its own where `degan.settings.script.holds_rounds_open`.
+A worker that was too slow for a round continues with the newest round.
 A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
 state.
 
@@ -78,6 +79,7 @@ from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.optional import optional
+from degan.settings.script import holds_rounds_open
 from degan.storage.runs import outgoing
 from degan.training import names
 from degan.training.protocol import Learner
@@ -228,6 +230,8 @@ class RoundsRunner(PeerRunner[Rounds]):
             catch_up=self._catch_up,
             log=self._log,
         )
+        if received and self._is_awaited(received):
+            step, received = step - 1, None
         self._state.note_joined(step)
         self._rounds.note_caught_up(step)
         self.meeting.lease.joined(step)
@@ -235,6 +239,12 @@ class RoundsRunner(PeerRunner[Rounds]):
             # This round is the last one: this worker ends with the model after it.
             self._announcements.note(received)
             self.synchronise(step)
+
+    def _is_awaited(self, announcement: Received) -> bool:
+        """Whether this is the round in which the former incarnation has ended, and its leader holds it open."""
+        is_next = announcement.kind == "round_start" and announcement.round == self._state.step + 1
+        cohort = announcement.fields.get("cohort")
+        return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
 
     def _catch_up(self, sender: int, received: Received) -> None:
         """Fetch the state to begin in the middle of a run, after this announcement. Raises one of `MISSED`."""
