@@ -193,8 +193,7 @@ def _network(name: str, key: str) -> nn.Module:
     found = user_code.made(name, key)
     if not isinstance(found, nn.Module):
         raise UsageError(f"your {name} gives a {type(found).__name__}; expected a torch.nn.Module")
-    if torch.get_default_device().type != "cpu":
-        raise UsageError("your code calls torch.set_default_device; remove that, and set device in the experiment")
+    _check_devices(name, found)
     layer_modes.restore(found)
     layer_modes.remember(found)
     if layer_modes.is_all_in_eval(found):
@@ -202,6 +201,21 @@ def _network(name: str, key: str) -> nn.Module:
             f"your {name} is in eval() mode, so it trains with fixed BatchNorm and no dropout; call train() on it"
         )
     return found
+
+
+def _check_devices(name: str, network: nn.Module) -> None:
+    """Refuse a network that a worker cannot move to its one device as a whole. Raises UsageError."""
+    if torch.get_default_device().type != "cpu":
+        raise UsageError("your code calls torch.set_default_device; remove that, and set device in the experiment")
+    parameters = list(network.parameters())
+    devices = sorted({str(one.device) for one in parameters} - {"cpu"})
+    is_sharded = any(hasattr(one, "device_mesh") or hasattr(one, "_is_flat_param") for one in parameters)
+    if is_sharded or len(devices) > 1 or "meta" in devices:
+        where = "is sharded" if is_sharded else f"has parameters on {' and '.join(devices)}"
+        raise UsageError(
+            f"your {name} {where}, and a worker trains on one device; put it on one, or for several GPUs keep your own "
+            "training loop (degan local --script)"
+        )
 
 
 def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:

@@ -76,6 +76,17 @@ def test_networks_that_are_made_on_the_device_train_to_the_weights_of_the_cpu(de
 
 
 @on_device
+def test_a_network_with_a_constant_on_the_device_is_trained_and_loaded(device, tmp_path):
+    class Centred(nn.Linear):
+        def forward(self, inputs):
+            return super().forward(inputs.flatten(1) - torch.ones(16, device=device))
+
+    loss = nn.CrossEntropyLoss(torch.ones(2))
+    run = train(tmp_path, device, data=IMAGES, classifier=lambda: Centred(16, 2).to(device), loss=loss)
+    assert run.network().to(device)(IMAGES[0].to(device)).shape == (40, 2) and loss.weight.is_cpu
+
+
+@on_device
 def test_train_gives_the_memory_of_the_device_back(device, tmp_path):
     def held():
         return torch.accelerator.memory_allocated() if REAL else fake_device.STATE.live
@@ -178,6 +189,12 @@ def test_the_gpu_of_a_worker_is_current_before_its_code_runs(monkeypatch, tmp_pa
 def test_a_default_device_is_refused():
     with torch.device("meta"), pytest.raises(UsageError, match="set_default_device"):
         user_code.give({"model": tasks.model})
+        custom.build_model("model")
+
+
+def test_a_network_that_is_not_on_one_device_is_sent_to_the_users_own_loop():
+    user_code.give({"model": lambda: nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta"))})
+    with pytest.raises(UsageError, match="one device.*--script"):
         custom.build_model("model")
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
+import shutil
 
 import numpy as np
 import pytest
@@ -12,13 +14,16 @@ import torch
 from safetensors.torch import load_file
 
 import config
-from degan.cli import evaluate, export, generate, predict
+import degan
+from degan import user_code
+from degan.cli import arena, distill, evaluate, export, generate, predict
 from degan.metrics import utility
 from degan.runtime.training import Training
+from degan.storage.artifacts.rebuilding import STUDENT
 from degan.worker import doctor
 from degan.worker.setup import Setup
 from tests.golden import cases, runs
-from tests.support import tasks
+from tests.support import people, pretrained, tasks
 from tests.support.devices import REAL, assert_same, counted, on_device
 
 SMALL = "model.hidden=8", "model.latent=4", "model.image_size=8", "run.steps=3", *cases.QUIET
@@ -236,3 +241,66 @@ def classifier():
 def loss(outputs, targets):
     return torch.nn.functional.cross_entropy(outputs * torch.ones(10), targets)
 """
+
+
+def trained(folder, experiment, *changes):
+    """A run with all that `degan.train` writes."""
+    settings = config.load(experiment, [*cases.QUIET, *changes])
+    return degan.train(config.parse(config.dump(settings)), out=folder, processes=False).folder
+
+
+@on_device
+def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
+    student = "{epochs: 1, epoch_steps: 2, batch: 8, first_batches: 1, new_batches: 1}"
+    mode = f"mode={{name: one_shot, students: [0], by: {{kind: inversion, preset: small, updates: 2}}, student: {student}}}"
+    classifier = "classifier={name: resnet, depth: 8, width: 8, norm: batch, image_size: 8}"
+    run = trained(tmp_path, "smoke", "peers=2", "model=null", classifier, mode, "run.steps=1", f"device={device}")
+    found = load_file(run / "w0" / STUDENT)
+
+    shutil.rmtree(run / "w0" / STUDENT.parent)
+    output_of(distill.main, run, "--set", "device=cpu")
+    if not REAL:  # On a GPU the teachers answer in bfloat16.
+        assert_same(found, load_file(run / "w0" / STUDENT))
+
+
+@on_device
+def test_a_mixture_generates_on_the_device(device, tmp_path):
+    changes = *MODES["cellular"], *SMALL[:4], "peers=1", "data.name=gaussian-ring", "mode.mixture.samples=64"
+    run, found = trained(tmp_path / "run", *changes, f"device={device}"), []
+    for name in ("cpu", device):
+        with counted() as counts:
+            output_of(generate.main, run, "--mixture", "--out", tmp_path / "made.npz", "--device", name)
+        found.append(np.load(tmp_path / "made.npz")["points"])
+        assert bool(counts["kernels"]) == (name == device)
+    assert_same(*found)
+
+
+@pytest.mark.parametrize("name", ["recommender", "pretrained"])
+@on_device
+def test_the_other_tasks_end_with_the_weights_of_the_cpu(device, name, tmp_path):
+    changes = ["model=null", "mode.name=local", "peers=1", *cases.QUIET, "run.steps=1"]
+    if name == "recommender":
+        changes += ["data.name=movielens", f"data.root={people.movielens(tmp_path)}"]
+        changes += ["classifier={name: matrix_factorisation, factors: 2}"]
+    else:
+        os.environ["DEGAN_CACHE"] = str(tmp_path)
+        pretrained.random_resnet(tmp_path, below="layer5")
+        user_code.give({"dataset": (torch.rand(20, 3, 32, 32), torch.arange(20) % 2)})
+        changes += ["data.name=own", f"classifier={{name: pretrained, features: {pretrained.RANDOM}, image_size: 32}}"]
+    found, expected = (
+        results_of(config.load("smoke", [*changes, f"device={one}"]), tmp_path / str(one)) for one in (device, "cpu")
+    )
+    assert_same(found, expected)
+
+
+@on_device
+def test_the_arena_has_the_scores_of_the_cpu(device, tmp_path):
+    os.environ["DEGAN_CACHE"] = str(tmp_path)
+    words = "federated", "--workers", 2, "--steps", 4, "--seeds", 1, "--rates", 1
+    found = []
+    for name in ("cpu", device):
+        with counted() as counts:
+            table = output_of(arena.main, *words, "--set", f"device={name}", "--out", tmp_path / str(name))
+        found.append(next(line for line in table.splitlines() if line.strip().startswith("federated")))
+        assert bool(counts["kernels"]) == (name == device)
+    assert REAL or found[0] == found[1]

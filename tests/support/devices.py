@@ -16,6 +16,7 @@ import contextlib
 import importlib
 import inspect
 import os
+import sys
 import tempfile
 import threading
 import traceback
@@ -61,6 +62,8 @@ def on_device(test: Callable) -> Callable:
 
 
 def _run(module: str, name: str, arguments: dict, failure: Path) -> None:
+    # The inherited streams are those of the fork server, which may have been files where these are pipes.
+    sys.stdout, sys.stderr = (os.fdopen(number, "w", 1, closefd=False) for number in (1, 2))
     try:
         device = pick_device(REAL) if REAL else fake_device.install()
         torch.manual_seed(0)
