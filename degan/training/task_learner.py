@@ -222,9 +222,10 @@ class TaskLearner(GradientLearner):
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
         """What an evaluator makes of the network in evaluation mode."""
-        with evaluating(self._first.module):
-            return self._first.run(self._in_format, evaluate)
 
-    def _in_format(self, network: nn.Module, evaluate: Callable[[Any], Metrics]) -> Metrics:
-        with self.passes.channels_last.in_use():
-            return evaluate(network)
+        def in_format(network: nn.Module) -> Metrics:
+            with self.passes.channels_last.in_use():
+                return evaluate(network)
+
+        with evaluating(self._first.module):
+            return self._first.run(in_format)
