@@ -180,7 +180,7 @@ def train(
     settings = degan.settings.build(values, own=algorithms)
     folder = _folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
-    with _naming_arguments(), _device_released():
+    with _naming_arguments(), _device_released(loss, metrics):
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
         elif processes and (code := _code_of(parts)) is not None:
@@ -202,11 +202,20 @@ def train(
 
 
 @contextlib.contextmanager
-def _device_released() -> Iterator[None]:
-    """A context after which this process keeps no device memory of its own tensors."""
+def _device_released(*functions: Any) -> Iterator[None]:
+    """A context after which this process keeps no device memory of its own tensors.
+
+    Args:
+        functions: the user's; a worker moves one that is a module, such as a loss with class weights, to its device.
+    """
+    torch = sys.modules.get("torch")
+    modules = [one for one in functions if torch and isinstance(one, torch.nn.Module)]
+    on_cpu = [module for module in modules if all(one.is_cpu for one in (*module.parameters(), *module.buffers()))]
     try:
         yield
     finally:
+        for module in on_cpu:
+            module.cpu()
         if "torch" in sys.modules:
             from degan.training import device_memory
 

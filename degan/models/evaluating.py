@@ -15,12 +15,30 @@ from torch import nn
 
 # A larger frozen base is not copied for an evaluation.
 _MOST_FROZEN_BYTES = 2**29
+_BUILT_ON = "_degan_built_on"
 
 
 def device_of(network: nn.Module) -> torch.device:
     """Where a network takes its inputs: at its first parameter."""
     first = next(network.parameters(), None)
     return torch.device("cpu") if first is None else first.device
+
+
+def to_cpu(network: nn.Module) -> nn.Module:
+    """The network on the CPU; it remembers another device for `where_built`."""
+    if (device := device_of(network)).type != "cpu":
+        vars(network)[_BUILT_ON] = device
+    return network.cpu()
+
+
+@contextlib.contextmanager
+def where_built(network: nn.Module) -> Iterator[torch.device]:
+    """The network on the device that its author has put it on, where it may have tensors that `to` does not move."""
+    before = device_of(network)
+    try:
+        yield device_of(network.to(vars(network).get(_BUILT_ON, before)))
+    finally:
+        network.to(before)
 
 
 @contextlib.contextmanager

@@ -25,7 +25,7 @@ from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
-from degan.models.evaluating import unchanged
+from degan.models.evaluating import unchanged, where_built
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
@@ -253,8 +253,8 @@ def with_outputs(described: Description, network: nn.Module, is_corrected: bool)
         return described
 
     def outputs_of(samples: torch.Tensor) -> torch.Tensor:
-        with torch.no_grad(), seeded(0), unchanged(network):
-            return torch.as_tensor(user_code.call("classifier", network, samples))
+        with where_built(network) as device, torch.no_grad(), seeded(0, device), unchanged(network):
+            return torch.as_tensor(user_code.call("classifier", network, samples.to(device))).cpu()
 
     samples = trial_samples(network, _TRIED, described.sample_shape, torch.Generator().manual_seed(0))
     with contextlib.suppress(UsageError):

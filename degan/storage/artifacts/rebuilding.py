@@ -16,7 +16,7 @@ from degan.models import classifiers
 from degan.models.class_mixture import ClassMixture, for_drawing
 from degan.models.class_statistics import CALIBRATED
 from degan.models.conditional import called
-from degan.models.evaluating import device_of
+from degan.models.evaluating import device_of, to_cpu
 from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts import model_file
@@ -68,7 +68,7 @@ def rebuilt(
         tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
     if settings.model is None:
         load_tensors(network, tensors)
-        return network.cpu().eval()
+        return to_cpu(network).eval()
     latent = models.latent_of(network, settings.model.latent)
     if is_mixture:
         members = [copy.deepcopy(network) for _ in range(tensors["shares"].shape[-1])]
