@@ -10,11 +10,13 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.research.privacy.accounting import DELTA, account
+from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, noise_of
 from degan.research.privacy.resumes import with_resumes
 from degan.research.privacy.text import tables
 from degan.settings import Experiment, code_option
 from degan.settings.default_file import chosen_file
+from degan.storage.runs import protection
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_object
 from degan.utils import console
@@ -31,7 +33,7 @@ def main(argv: list[str]) -> int:
 
 def _parser() -> console.Parser:
     parser = console.Parser(
-        prog="python -m degan.privacy", description="Compute the privacy guarantee of gossip noise."
+        prog="python -m degan.privacy", description="State the privacy guarantee of an experiment with noise."
     )
     parser.add_argument("file", metavar="FILE|RUN", nargs="?", help="an experiment file or a run folder")
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
@@ -65,10 +67,14 @@ def _print(words: argparse.Namespace) -> int:
             raise UsageError(f"--{name} {given}: expected {least} or more")
     file = chosen_file(words.file, os.environ)
     settings = degan.settings.load(file, words.set, is_start=not Path(file).is_dir(), code=words.code)
+    if settings.has_epsilon:
+        return _print_epsilon(settings, words)
     releases = _releases(settings, Path(file), words)
     found = account(settings, words.delta, words.every, words.coalition, releases=releases)
     if found is None:
-        raise UsageError("the experiment has no noise; set mode.name: gossip and mode.noise")
+        raise UsageError(
+            "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"
+        )
     if words.coalition and found.pairs is not None and found.coalition is None:
         raise UsageError(f"--coalition {words.coalition}: no worker has that many neighbours")
     record = json.dumps(found.as_record())
@@ -77,6 +83,18 @@ def _print(words: argparse.Namespace) -> int:
         # For the report, where the start of the run did not wait for all figures.
         path = Path(file) / PRIVACY
         write_whole(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
+    return 0
+
+
+def _print_epsilon(settings: Experiment, words: argparse.Namespace) -> int:
+    """The guarantee of `privacy.epsilon`, which needs no account."""
+    if (words.delta, words.every, words.coalition) != (DELTA, 1, 0):
+        raise UsageError("--delta, --every and --coalition are for gossip; this experiment has privacy.delta")
+    privacy, lines = settings.privacy, protection.statement(settings)
+    assert privacy.epsilon is not None, "the caller has seen it"
+    mu = mu_of(privacy.epsilon, privacy.delta)
+    record = {"epsilon": privacy.epsilon, "delta": privacy.delta, "mu": mu, "statement": lines}
+    print(json.dumps(record) if words.json else "\n".join(lines))
     return 0
 
 

@@ -2,6 +2,7 @@
 
 The card leaves the site with the images. Of the user's text it has only the names of classes and of the algorithm: no
 path, address, site name or run name. It does not say which samples are near-copies, since that would point at them.
+With `privacy.epsilon` it has nothing that depends on the real images; the checks are only printed.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from degan.storage.runs import protection
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import Sampler
@@ -38,6 +40,7 @@ _NO_GUARANTEE = (
     "**None of this is a privacy guarantee.** The checks below find some kinds of leakage; passing them does not make "
     "the images anonymous. Treat the set as derived from the training data."
 )
+_NOT_ON_CARD = "the following checks read the real images, so they have no guarantee and are not on the card:"
 _ORDINALS = "second", "third", "fourth", "fifth", "sixth", "seventh", "eighth"
 _NO_DATA = "The training data was not available when the set was written."
 
@@ -64,21 +67,25 @@ class Card:
 
     def text(self) -> str:
         """The card as Markdown."""
-        sections = {
-            "Classes": self._classes(),
-            "How it was made": self._making(),
-            "Utility": self._utility(),
-            "Copy check": self._copies(),
-            "Membership test": self._membership(),
-            "Not checked": self._not_checked(),
-        }
+        sections = {"Classes": self._classes(), "How it was made": self._making()}
+        if self.sampler.settings.has_epsilon:
+            maker, promise = "a private generator", f"**{protection.guarantee(self.sampler.settings)}**"
+            sections["The guarantee"] = self._guarantee()
+        else:
+            maker, promise = "a GAN", _NO_GUARANTEE
+            sections |= {
+                "Utility": self._utility(),
+                "Copy check": self._copies(),
+                "Membership test": self._membership(),
+                "Not checked": self._not_checked(),
+            }
         channels, height, width = self.sampler.sample_shape
         kind = {1: "grey", 3: "colour"}.get(channels, f"{channels}-channel")
         blocks = [
             _HEADER,
             "# Synthetic images",
-            f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from a GAN.",
-            _NO_GUARANTEE,
+            f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from {maker}.",
+            promise,
         ]
         for title, paragraphs in sections.items():
             blocks += [f"## {title}", *paragraphs]
@@ -87,7 +94,10 @@ class Card:
     def summary(self) -> list[str]:
         """One line for each check, for the terminal."""
         checks = {"utility": self._utility(), "copy check": self._copies(), "membership test": self._membership()}
-        return [f"{name}: {next(paragraphs).replace('**', '')}" for name, paragraphs in checks.items()]
+        lines = [f"{name}: {next(paragraphs).replace('**', '')}" for name, paragraphs in checks.items()]
+        if not self.sampler.settings.has_epsilon:
+            return lines
+        return [f"guarantee: {protection.guarantee(self.sampler.settings)}", _NOT_ON_CARD, *lines]
 
     def _classes(self) -> Iterator[str]:
         names = self.sampler.classes or self.folders
@@ -114,6 +124,26 @@ class Card:
                 "* Labels: the class that the generator was asked for. Nobody has reviewed them.",
             ]
         )
+
+    def _guarantee(self) -> Iterator[str]:
+        yield (
+            "The generator is computed from clipped sums with Gaussian noise alone. Any number of samples, and any "
+            f"model that is trained on them, has the same guarantee. {protection.assumption(self.sampler.settings)}"
+        )
+        yield (
+            "This card has no utility, copy check or membership test, because measurements on the real images have no "
+            "noise. Every declared class has samples; those of a class with few or no real images are mostly noise."
+        )
+        items = [
+            "Other releases from the same patients, and a patient at several sites: their epsilons accumulate.",
+            "A patient with several images that the site's data does not name as one patient.",
+            "What holds for many patients, such as the look of a class; the settings and the class names.",
+            "A choice among several generators or sets by measurements on the real images.",
+            "Whether the images are correct in their field. They show size, position and colour, not fine detail.",
+        ]
+        yield "It does not cover:"
+        yield "\n".join(f"* {item}" for item in items)
+        yield protection.NOT_REVIEWED
 
     def _utility(self) -> Iterator[str]:
         result = self.utility

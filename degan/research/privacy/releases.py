@@ -26,7 +26,7 @@ OF_GOSSIP = Releases()
 
 def noise_of(settings: Experiment) -> Any:
     """The settings of the noise; None where there is none."""
-    return settings.mode_as(Gossip).noise if has_noise(settings) else None
+    return settings.mode_as(Gossip).noise if has_noise(settings) and not settings.has_epsilon else None
 
 
 def is_gossip(settings: Experiment) -> bool:

@@ -1,0 +1,126 @@
+"""The network of the private generator: a Gaussian for each class draws a shape, and three layers sharpen it."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from degan.errors import SettingsError
+from degan.models.conditional import in_turn
+from degan.models.input_forms import LATENT
+
+SIDE = 32
+# By the number of channels: brightness and two colour differences; for each, its highest frequency and its weight.
+COLOURS = {1: np.ones((1, 1)), 3: np.array([[1, 1, 1], [1, -2, 1], [1, 0, -1]]) / np.sqrt([[3], [6], [2]])}
+CUTOFFS = {1: (14,), 3: (14, 8, 8)}
+GAINS = {1: (1,), 3: (1, 2, 2)}
+MAPS = 12
+
+
+class Basis:
+    """Low cosine frequencies, weighted so that the higher ones get a part of the clipping norm. It depends on no data.
+
+    Attributes:
+        size: the number of coefficients.
+        encoder, decoder: (pixels, size) and (size, pixels), where the pixels are those of all channels.
+        bands: int (size,), equal for the coefficients of one colour and about one frequency.
+    """
+
+    def __init__(self, channels: int, symmetry: str = "none"):
+        u, v = np.indices((SIDE, SIDE))
+        frequency = np.hypot(u, v)
+        kept = frequency < np.array(CUTOFFS[channels])[:, None, None]
+        colours, rows, columns = np.nonzero(kept)
+        self.size = len(colours)
+        self.bands = frequency[rows, columns].astype(int) + SIDE * colours
+
+        cosines = np.cos(np.pi * u * (v + 0.5) / SIDE)
+        cosines /= np.linalg.norm(cosines, axis=1, keepdims=True)
+        waves = np.einsum("kc,kh,kw->kchw", COLOURS[channels][colours], cosines[rows], cosines[columns])
+        weights = np.sqrt(1 + frequency[rows, columns] / 2) * np.array(GAINS[channels])[colours]
+        self.encoder = waves.reshape(self.size, -1).T * weights
+        self.decoder = waves.reshape(self.size, -1) / weights[:, None]
+
+        # A flip changes the signs of odd frequencies, and a transposition swaps the two axes.
+        place = np.cumsum(kept).reshape(kept.shape) - 1
+        signs = [(1, 1), (1, -1), (-1, 1), (-1, -1)][: {"none": 1, "mirror": 2, "dihedral": 4}[symmetry]]
+        orders = [place, place.transpose(0, 2, 1)][: 1 + (symmetry == "dihedral")]
+        self.moves = [(order[kept], down**rows * across**columns) for order in orders for down, across in signs]
+
+    def mean(self, codes: np.ndarray) -> np.ndarray:
+        """Codes (n, size), averaged over the symmetries."""
+        return np.asarray(np.mean([codes[:, order] * sign for order, sign in self.moves], axis=0))
+
+    def moment(self, matrix: np.ndarray) -> np.ndarray:
+        """A second moment (size, size), symmetric and averaged over the symmetries."""
+        moved = np.mean([matrix[np.ix_(order, order)] * np.outer(sign, sign) for order, sign in self.moves], axis=0)
+        return np.asarray((moved + moved.T) / 2)
+
+
+class Refiner(nn.Module):
+    """Adds edges and grain to shapes (batch, channels, SIDE, SIDE). At the start it changes nothing."""
+
+    def __init__(self, channels: int, classes: int):
+        super().__init__()
+        self.first = nn.Conv2d(channels + 1, MAPS, 3, padding=1)
+        self.bias = nn.Parameter(torch.zeros(classes, MAPS))
+        self.middle = nn.Conv2d(MAPS, MAPS, 1)
+        self.last = nn.Conv2d(MAPS, channels, 1)
+        for tensor in self.last.parameters():
+            nn.init.zeros_(tensor)
+
+    def forward(self, shapes: torch.Tensor, grain: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        maps = self.first(torch.cat([(shapes - 0.3) * 3, grain], dim=1))
+        maps = F.gelu(maps + F.embedding(labels, self.bias)[:, :, None, None])
+        refined: torch.Tensor = shapes + self.last(F.gelu(self.middle(maps)))
+        return refined.clamp(-1, 1)
+
+
+class Generator(nn.Module):
+    """Latents (batch, latent), and a class for each, int64 (batch,), to images (batch, channels, SIDE, SIDE).
+
+    Attributes:
+        means, roots: of each class's Gaussian; a root times its transpose is the covariance.
+    """
+
+    decoder: torch.Tensor
+
+    def __init__(self, channels: int, classes: int):
+        super().__init__()
+        basis = Basis(channels)
+        self.channels, self.classes, self.size = channels, classes, basis.size
+        self.latent = vars(self)[LATENT] = basis.size + SIDE * SIDE
+        self.means = nn.Parameter(torch.zeros(classes, basis.size))
+        self.roots = nn.Parameter(torch.zeros(classes, basis.size, basis.size))
+        self.refiner = Refiner(channels, classes)
+        self.register_buffer("decoder", torch.from_numpy(basis.decoder).float(), persistent=False)
+
+    def shapes(self, latents: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """Samples of the Gaussians, for latents (batch, size)."""
+        of_class = F.one_hot(labels, self.classes).to(latents.dtype)
+        codes = (torch.einsum("kij,nj->nki", self.roots, latents) + self.means) * of_class[:, :, None]
+        pixels: torch.Tensor = codes.sum(dim=1) @ self.decoder
+        return pixels.reshape(-1, self.channels, SIDE, SIDE).clamp(-1, 1)
+
+    def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
+        if labels is None:
+            labels = in_turn(len(latents), self.classes, latents.device)
+        grain = latents[:, self.size :].unflatten(1, (1, SIDE, SIDE))
+        images: torch.Tensor = self.refiner(self.shapes(latents[:, : self.size], labels), grain, labels)
+        return images
+
+
+def build(sample_shape: tuple[int, ...], classes: int) -> tuple[nn.Module, nn.Module]:
+    """The generator, and in the place of a discriminator, which no round trains, a single weight.
+
+    Raises:
+        SettingsError: it cannot make samples of this shape.
+    """
+    if sample_shape[0] not in COLOURS or tuple(sample_shape[1:]) != (SIDE, SIDE):
+        raise SettingsError(
+            f"model.name: private makes grey or colour images of {SIDE} x {SIDE}, not samples of shape {sample_shape}; "
+            "leave data.size out"
+        )
+    return Generator(sample_shape[0], classes), nn.Linear(1, 1, bias=False)

@@ -1,0 +1,194 @@
+"""The private generator: eight noisy sums in five rounds.
+
+They give each class's count, its mean and covariance in a cosine basis, the radii at which these are clipped, and its
+mean pretrained features. A Gaussian for each class draws shapes. The leader then trains a small network to sharpen them
+until their features have the released means, which reads no data.
+
+Source: Harder et al., "Pre-trained Perceptual Features Improve Differentially Private Image Generation" (TMLR 2023).
+Departure: there a network learns from the feature means alone.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from degan.models import pretrained
+from degan.models.backbone import WIDTHS, Backbone
+from degan.models.private_generator import SIDE, Basis, Generator
+from degan.research.privacy.noisy_sum import Term
+from degan.research.privacy.recipe import Noised, Recipe, Release, State, tensors_of, unit
+from degan.settings.schema.models import PrivateGenerator
+
+SHARES = {
+    "counts": 0.02,
+    "centre": 0.02,
+    "feature centre": 0.04,
+    "radius": 0.015,
+    "feature means": 0.29,
+    "means": 0.17,
+    "spread": 0.015,
+    "moments": 0.43,
+}
+# The shares of the images within the radii at which the means and the moments are clipped.
+OUTER, INNER = 0.8, 0.4
+BINS = 41
+REFINER_RATE, REFINER_CLASSES, OF_CLASS = 1e-2, 10, 12
+
+
+class GeneratorRecipe(Recipe):
+    """For the shape and the first weights of this network, which it does not change."""
+
+    def __init__(self, settings: PrivateGenerator, network: Generator):
+        self._network, self._settings = network, settings
+        self._basis, self._classes = Basis(network.channels, settings.symmetry), network.classes
+        # The norm of a white image.
+        self._white = math.sqrt(network.channels) * SIDE
+        self._radii = np.geomspace(0.5, 2 * self._white, BINS)
+
+        classes, size = self._classes, self._basis.size
+        self._features = features = 4 * network.channels + 4 * WIDTHS[0]
+        stages: list[dict[str, tuple[int, ...]]] = [
+            {"counts": (classes, 1), "centre": (1, size), "feature centre": (features,)},
+            {"radius": (BINS,), "feature means": (classes, features)},
+            {"means": (classes, size)},
+            {"spread": (BINS,)},
+            {"moments": (classes, size, size)},
+        ]
+        self.stages = [[Release(name, SHARES[name], shape) for name, shape in stage.items()] for stage in stages]
+
+    @functools.cached_property
+    def _pretrained(self) -> tuple[Backbone, str]:
+        """The first stage of the backbone, and the digest of its weights. Raises WeightsError."""
+        backbone = Backbone().requires_grad_(False)
+        del backbone.stages[1:]
+        return backbone, backbone.read(self._settings.features)
+
+    @property
+    def digest(self) -> str:
+        return self._pretrained[1]
+
+    def start(self) -> State:
+        return {
+            "counts": np.ones((self._classes, 1)),
+            "radius": np.ones(1),
+            "origin": np.zeros(self._features),
+            "targets": np.zeros((self._classes, self._features)),
+        }
+
+    # --- at a site ----------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def inputs(self, images: torch.Tensor) -> np.ndarray:
+        codes = images.flatten(1).numpy() @ self._basis.encoder
+        return np.concatenate([codes, self._features_of(images).numpy()], axis=1, dtype=np.float32)
+
+    def _features_of(self, images: torch.Tensor) -> torch.Tensor:
+        """Of norm 1: the colours and two early layers, each in the middle and around it."""
+        backbone, _ = self._pretrained
+        stem = F.relu(backbone.conv1(pretrained.normalised(images).contiguous(memory_format=torch.channels_last)))
+        early = backbone.stages[0](F.max_pool2d(stem, 3, 2, 1))
+        colours = torch.cat([images, images * images], dim=1)
+        return torch.cat([_pooled(colours) / 2, _pooled(stem), _pooled(early)], dim=1) / 1.5
+
+    def terms(self, stage: int, state: State, inputs: np.ndarray, labels: np.ndarray) -> list[Term]:
+        codes, features = np.split(inputs, [self._basis.size], axis=1)
+        # Until the third round all classes have the common centre as their mean.
+        offsets = codes - state["means"][labels]
+
+        def by_class(name: str, rows: np.ndarray, columns: np.ndarray | None = None) -> Term:
+            return Term(SHARES[name], rows, columns, labels, self._classes)
+
+        def histogram(name: str) -> Term:
+            return Term(SHARES[name], np.eye(BINS)[self._radii[:-1].searchsorted(np.linalg.norm(offsets, axis=1))])
+
+        if stage == 0:
+            centres = [Term(SHARES["centre"], codes / self._white), Term(SHARES["feature centre"], features)]
+            return [by_class("counts", np.ones((len(labels), 1))), *centres]
+        if stage == 1:
+            return [histogram("radius"), by_class("feature means", unit(features - state["origin"]))]
+        if stage == 3:
+            return [histogram("spread")]
+        scaled = offsets / state["radius"]
+        return [by_class("means", scaled) if stage == 2 else by_class("moments", scaled, scaled)]
+
+    # --- from released values alone -----------------------------------------------------------
+
+    def take(self, stage: int, state: State, sums: Mapping[str, Noised]) -> State:
+        basis, counts = self._basis, state["counts"]
+        if stage == 0:
+            counts = np.maximum(sums["counts"].values, max(1, sums["counts"].deviation))
+            centre = basis.mean(self._white * sums["centre"].values / counts.sum())
+            origin = sums["feature centre"].values / counts.sum()
+            return {"counts": counts, "means": centre.repeat(self._classes, axis=0), "origin": origin}
+        if stage == 1:
+            return {"radius": self._quantile(sums["radius"], OUTER), "targets": sums["feature means"].values / counts}
+        if stage == 2:
+            return {"means": state["means"] + basis.mean(state["radius"] * sums["means"].values / counts)}
+        if stage == 3:
+            return {"radius": self._quantile(sums["spread"], INNER)}
+        return self._refined(state | {"roots": state["radius"] * self._roots(sums["moments"], counts)})
+
+    def _quantile(self, histogram: Noised, share: float) -> np.ndarray:
+        cumulative = np.where(histogram.values > 2.5 * histogram.deviation, histogram.values, 1e-9).cumsum()
+        return np.array([np.interp(share * cumulative[-1], cumulative, self._radii)])
+
+    def _roots(self, noised: Noised, counts: np.ndarray) -> np.ndarray:
+        """The roots of the classes' covariances. What all classes share has less noise."""
+        basis, total = self._basis, counts.sum()
+        moments = [basis.moment(one) for one in noised.values]
+        edge = noised.deviation * math.sqrt(2 * basis.size / len(basis.moves))
+        pooled = np.sum(moments, axis=0) / total
+        common = _denoised(pooled, edge * math.sqrt(self._classes) / total)
+        # Each band of frequencies keeps the variance that denoising removes.
+        bands = basis.bands
+        common += np.diag(np.bincount(bands, np.diag(pooled - common))[bands] / np.bincount(bands)[bands])
+
+        roots = []
+        for moment, count in zip(moments, counts[:, 0], strict=True):
+            values, vectors = np.linalg.eigh(common + _denoised(moment / count - pooled, edge / count))
+            roots.append(vectors * np.sqrt(np.maximum(values, 0)))
+        return np.stack(roots)
+
+    def _refined(self, state: State) -> State:
+        """The generator's tensors, after its refiner has been trained."""
+        network, steps = copy.deepcopy(self._network).cpu(), self._settings.refine_steps
+        network.load_state_dict({name: torch.tensor(state[name]) for name in tensors_of(network)})
+        origin, targets = (torch.tensor(state[name]).float() for name in ("origin", "targets"))
+        optimiser = torch.optim.Adam(network.refiner.parameters(), REFINER_RATE, (0.8, 0.99))
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimiser, max(1, steps))
+        random = torch.Generator().manual_seed(0)
+
+        for _ in range(steps):
+            classes = torch.randperm(self._classes, generator=random)[:REFINER_CLASSES]
+            labels = classes.repeat_interleave(OF_CLASS)
+            with torch.no_grad():
+                shapes = network.shapes(torch.randn(len(labels), network.size, generator=random), labels)
+            with torch.enable_grad():
+                images = network.refiner(shapes, torch.randn(len(labels), 1, SIDE, SIDE, generator=random), labels)
+                halves = F.normalize(self._features_of(images) - origin).view(len(classes), 2, OF_CLASS // 2, -1)
+                # The product of two halves' errors is unbiased; a square would reward samples that are all alike.
+                errors = (halves.mean(dim=2) - targets[classes, None]).prod(dim=1).sum(dim=1)
+                optimiser.zero_grad()
+                torch.autograd.backward(errors.mean() + (images - shapes).square().mean())
+            optimiser.step()
+            schedule.step()
+        return tensors_of(network)
+
+
+def _pooled(maps: torch.Tensor) -> torch.Tensor:
+    rim = maps.shape[-1] // 4
+    middle = maps[:, :, rim:-rim, rim:-rim].mean(dim=(2, 3))
+    return F.normalize(torch.cat([middle, (4 * maps.mean(dim=(2, 3)) - middle) / 3], dim=1))
+
+
+def _denoised(matrix: np.ndarray, edge: float) -> np.ndarray:
+    """Without the eigenvalues that noise, which reaches `edge`, would explain."""
+    values, vectors = np.linalg.eigh(matrix)
+    return np.asarray(vectors * (np.sign(values) * np.sqrt(np.maximum(values**2 - edge**2, 0))) @ vectors.T)

@@ -1,0 +1,96 @@
+"""The one way by which a private recipe releases anything: clip, sum, charge the ledger, add Gaussian noise.
+
+Each image's contribution is clipped to norm 1, and weighted by 1 / the number of its patient's images. So adding or
+removing a patient moves a sum by at most 1, and noise of deviation 1 / (mu sqrt(share)) spends that share of mu^2.
+
+What always holds: the noise comes from the operating system, no value is returned before its charge is on the disk,
+and the size of a result does not depend on the data. Side channels of floating-point numbers are not covered.
+
+Sources: Dwork and Roth, "The Algorithmic Foundations of Differential Privacy" (2014); Dong, Roth and Su (2022).
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from scipy.special import ndtri
+
+
+class Term(NamedTuple):
+    """What each image of a site contributes to one sum: a row, or the outer product of two.
+
+    Attributes:
+        share: of the run's mu^2.
+        rows: (images, values).
+        columns: (images, more values), for outer products.
+        labels: int (images,), for a sum of each of the `classes`; also of those that the site lacks.
+    """
+
+    share: float
+    rows: np.ndarray
+    columns: np.ndarray | None = None
+    labels: np.ndarray | None = None
+    classes: int = 1
+
+
+def weights_of(patients: np.ndarray) -> np.ndarray:
+    """For each image, 1 / the number of its patient's images."""
+    _, patient, images = np.unique(patients, return_inverse=True, return_counts=True)
+    return np.asarray(1.0 / images[patient])
+
+
+def clipped_sum(term: Term, weights: np.ndarray) -> np.ndarray:
+    """float64 (classes, values, more values or 1). An image whose contribution is not finite counts as zeros."""
+    rows = np.array(term.rows, np.float64)
+    columns = np.ones((len(rows), 1)) if term.columns is None else np.array(term.columns, np.float64)
+    with np.errstate(all="ignore"):
+        norms = np.sqrt(np.einsum("ij,ij->i", rows, rows)) * np.sqrt(np.einsum("ij,ij->i", columns, columns))
+    is_broken = ~np.isfinite(norms)
+    rows[is_broken], columns[is_broken], norms[is_broken] = 0, 0, 0
+    rows *= (weights / np.maximum(1, norms))[:, None]
+
+    if term.labels is None:
+        return np.asarray(rows.T @ columns)[None]
+    members = (term.labels == label for label in range(term.classes))
+    return np.stack([rows[chosen].T @ columns[chosen] for chosen in members])
+
+
+def secret_normal(size: int) -> np.ndarray:
+    """Standard normal values from the operating system; never from the run's seed, which all sites know."""
+    words = np.frombuffer(os.urandom(8 * size), np.uint64) >> np.uint64(12)
+    return np.asarray(ndtri((words + 0.5) / 2.0**52))
+
+
+def deviation_of(mu: float, share: float, noise_sites: int) -> float:
+    """Of one site's noise, where so many sites together add the full noise."""
+    return 1 / (mu * math.sqrt(share * noise_sites))
+
+
+class NoisySum(NamedTuple):
+    """The releases of one site.
+
+    Attributes:
+        weights: as of `weights_of`, (images,).
+        mu: of the whole run.
+        noise_sites: as of `deviation_of`; above 1 only in a secure sum.
+        charge: called with the mu^2 of a release, and that of it and all later ones.
+    """
+
+    weights: np.ndarray
+    mu: float
+    noise_sites: int
+    charge: Callable[[float, float], None]
+
+    def release(self, terms: Sequence[Term], later_share: float = 0.0) -> np.ndarray:
+        """The noised sums, one after another; float64 (values,). Raises UsageError: the ledger refuses."""
+        sums = [clipped_sum(term, self.weights).ravel() for term in terms]
+        share = sum(term.share for term in terms)
+        self.charge(share * self.mu**2, (share + later_share) * self.mu**2)
+
+        for term, values in zip(terms, sums, strict=True):
+            values += deviation_of(self.mu, term.share, self.noise_sites) * secret_normal(values.size)
+        return np.concatenate(sums)

@@ -1,0 +1,132 @@
+"""One site's part in a private recipe: its images as rows, its patients, and its ledger."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+
+import msgspec
+import numpy as np
+import xxhash
+
+from degan.data.base import at_once
+from degan.data.dataset_summary import Found
+from degan.data.history import History
+from degan.data.shard import Shard
+from degan.data.sources import dataset
+from degan.errors import SettingsError
+from degan.research.privacy.gaussian import mu_of
+from degan.research.privacy.ledger import Ledger
+from degan.research.privacy.noisy_sum import NoisySum, deviation_of, weights_of
+from degan.research.privacy.recipe import Recipe, State
+from degan.settings.schema.experiment import Experiment
+
+log = logging.getLogger(__name__)
+
+BATCH_SIZE = 128
+# The time between two lines about the progress.
+LINE_S = 30.0
+
+
+class Site:
+    """All by which a worker's data reaches a message.
+
+    Args:
+        history: of the dataset; None for a built-in one.
+
+    Attributes:
+        noise_sites, tick_s: as the settings have them.
+        deviation: of this site's noise in a release with all of the run's budget.
+
+    Raises:
+        UsageError: the images cannot be read, or their scale follows from the data.
+    """
+
+    def __init__(
+        self, settings: Experiment, worker: int, recipe: Recipe, shard: Shard, found: Found, history: History | None
+    ):
+        privacy, source = settings.privacy, shard.source
+        assert privacy.epsilon is not None, "only such a run has a recipe"
+        if found.scales and not settings.data.window:
+            raise SettingsError(
+                "data.window: these images have more than 8 bits, and with privacy.epsilon their range must not follow "
+                "from the data; declare it, such as [0, 4095]"
+            )
+        self.recipe, self._shard, self._settings = recipe, shard, settings
+        self.noise_sites, self.tick_s = privacy.noise_sites(settings.workers), privacy.tick_s
+
+        # Where the workers divide one dataset, a patient's weights add up to 1 over all of them.
+        self._patients = np.arange(len(source)) if source.groups is None else source.groups
+        division = [settings.data.split, settings.workers, settings.seed, found.digest]
+        self.ledger = Ledger(
+            _digests(settings, history, len(source)),
+            self._patients,
+            msgspec.json.encode(division).decode() if settings.deals_samples else "",
+            worker,
+            privacy.budget or privacy.epsilon,
+            privacy.delta,
+        )
+        mu = mu_of(privacy.epsilon, privacy.delta)
+        self._sum = NoisySum(weights_of(self._patients)[shard.indices], mu, self.noise_sites, self.ledger.charge)
+        self.deviation = deviation_of(mu, 1.0, self.noise_sites)
+
+    def lines(self) -> list[str]:
+        """For the site's own log: what is protected, and what the ledger has. Raises UsageError."""
+        privacy, patients = self._settings.privacy, len(np.unique(self._patients))
+        unit = f"each of {patients:,} patients (or volumes) with {len(self._patients):,} images"
+        if patients == len(self._patients):
+            unit = f"each of {patients:,} images; if a patient has several, name the patients with data.group_by"
+        lines = [
+            f"privacy: epsilon {privacy.epsilon:g}, delta {privacy.delta:g} for {unit}",
+            f"privacy: epsilon {self.ledger.epsilon():.2f} of the budget {self.ledger.budget:g} has been spent on this "
+            f"data; the ledger is {self.ledger.folder}",
+        ]
+        if privacy.delta * patients > 1:
+            lines.append(
+                f"warning: privacy.delta is above 1 / {patients:,}, which allows a patient to be exposed; lower it"
+            )
+        return lines
+
+    def check_budget(self) -> None:
+        """Before a new run, which should not spend anything if it cannot finish. Raises UsageError."""
+        self.ledger.check(self._sum.mu**2)
+
+    @functools.cached_property
+    def inputs(self) -> np.ndarray:
+        """The recipe's row of each image. A worker computes them before it meets anybody."""
+        shard, rows, next_line_s = self._shard, [], time.monotonic() + LINE_S
+        size = at_once(BATCH_SIZE, shard.source.sample_shape)
+        for start in range(0, len(shard), size):
+            if time.monotonic() > next_line_s:
+                log.info("starting: computing the features, %d of %d images", start, len(shard))
+                next_line_s += LINE_S
+            rows.append(self.recipe.inputs(shard.take(np.arange(start, min(start + size, len(shard)))).samples))
+        return np.concatenate(rows)
+
+    def release(self, stage: int, state: State) -> np.ndarray:
+        """The noised sums of a stage and then zeros, float32 (`Recipe.answer_size`,); after the last one only zeros.
+
+        Raises:
+            UsageError: the ledger refuses.
+        """
+        answer, stages = np.zeros(self.recipe.answer_size, np.float32), self.recipe.stages
+        if stage < len(stages):
+            # No state that a leader sends may cause a warning or an error that depends on the data.
+            with np.errstate(all="ignore"):
+                terms = self.recipe.terms(stage, state, self.inputs, self._shard.labels)
+            values = self._sum.release(terms, sum(one.share for later in stages[stage + 1 :] for one in later))
+            answer[: values.size] = values
+        return answer
+
+
+def _digests(settings: Experiment, history: History | None, count: int) -> np.ndarray:
+    """uint64 (images, ways): of each training image's file and of its pixels, whatever size a model gives it."""
+    if history is not None:
+        contents = history.training_contents(count)
+        names = [(one.encode(), history.pixels.get(one, one).encode()) for one in contents]
+        return np.array([[xxhash.xxh3_64_intdigest(name) for name in both] for both in names], np.uint64)
+
+    source = dataset(settings.data).read("train")
+    batches = (source.take(numbers).numpy() for numbers in np.array_split(np.arange(count), -(-count // BATCH_SIZE)))
+    return np.array([[xxhash.xxh3_64_intdigest(image.tobytes())] for batch in batches for image in batch], np.uint64)

@@ -1,0 +1,119 @@
+"""The algorithm of a run with `privacy.epsilon`: each round is one stage of a `degan.research.privacy.recipe`.
+
+The stage is in the shared vectors, so a void round is repeated, and a new leader continues. A stage counts only with
+the answers of all sites: later sums are divided by the counts of the first.
+
+With full noise a site answers the same question with the same noise, which reveals nothing new and is not charged
+again. With shared noise two sums must never have the same noise, so every answer is drawn and charged.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import time
+
+import numpy as np
+
+from degan.algorithms import Algorithm, OnRounds, Received, Vectors
+from degan.errors import UsageError
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import Generator
+from degan.research.privacy.classifier_recipe import ClassifierRecipe
+from degan.research.privacy.generator_recipe import GeneratorRecipe
+from degan.research.privacy.recipe import Recipe, State
+from degan.research.privacy.site import Site
+from degan.settings.private_defaults import SPARE_ROUNDS
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import PrivateGenerator
+from degan.training.names import CLASSIFIER, GENERATOR
+from degan.training.protocol import Learner
+from degan.utils.command_names import resume_option
+
+MODEL, STAGE, STATE, SUMS = "model", "stage", "state", "sums"
+
+
+def recipe_of(settings: Experiment, learner: Learner) -> Recipe:
+    """The recipe of an experiment with an epsilon, for the network of this learner."""
+    if isinstance(settings.model, PrivateGenerator):
+        generator = learner.modules[GENERATOR]
+        assert isinstance(generator, Generator), "the settings name it"
+        return GeneratorRecipe(settings.model, generator)
+    classifier = learner.modules[CLASSIFIER]
+    assert isinstance(classifier, PrivateNetwork), "the settings allow no other network an epsilon"
+    return ClassifierRecipe(classifier)
+
+
+def sizes_of(recipe: Recipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
+    """The number of values of the shared vectors and of an answer, by name; the same in every round."""
+    state_size = sum(array.size for array in recipe.start().values())
+    return {MODEL: model_size, STAGE: 1, STATE: state_size}, {SUMS: recipe.answer_size}
+
+
+class PrivateRounds(OnRounds):
+    """The runner provides `site`."""
+
+    site: Site | None = None
+    _answered: tuple[bytes, np.ndarray] | None = None
+
+    @property
+    def _site(self) -> Site:
+        if self.site is None:
+            raise UsageError("privacy.epsilon: a simulation keeps no ledger; train with `degan local`")
+        return self.site
+
+    def start(self) -> Vectors:
+        return self._packed(self.model, 0, self._site.recipe.start())
+
+    def answer(self, asked: Vectors) -> Vectors:
+        site, began_s = self._site, time.monotonic()
+        question = hashlib.sha256(b"".join(asked[name].tobytes() for name in (MODEL, STAGE, STATE))).digest()
+        if self._answered is None or self._answered[0] != question or site.noise_sites > 1:
+            self._answered = question, site.release(self._stage(asked), self._state(asked))
+        self.note(stage=self._stage(asked))
+        if site.tick_s:
+            # The time of the computation grows with the number of images.
+            time.sleep(-(time.monotonic() - began_s) % site.tick_s)
+        return {SUMS: self._answered[1].copy()}
+
+    def merge(self, shared: Vectors, answers: Received) -> Vectors:
+        site, stage, state = self._site, self._stage(shared), self._state(shared)
+        if stage == len(site.recipe.stages) or len(answers) < self.workers:
+            return shared
+        total = answers.mean(SUMS).astype(np.float64) * self.workers
+        sums = site.recipe.split(stage, total, math.sqrt(self.workers) * site.deviation)
+        return self._packed(shared[MODEL].copy(), stage + 1, state | site.recipe.take(stage, state, sums))
+
+    def missing_stages(self, shared: Vectors) -> int:
+        return len(self._site.recipe.stages) - self._stage(shared)
+
+    def _stage(self, shared: Vectors) -> int:
+        """Whatever a leader has sent."""
+        return int(np.clip(np.nan_to_num(shared[STAGE][0]), 0, len(self._site.recipe.stages)))
+
+    def _state(self, shared: Vectors) -> State:
+        found, start = {}, 0
+        for name, first in self._site.recipe.start().items():
+            found[name] = shared[STATE][start : start + first.size].reshape(first.shape)
+            start += first.size
+        for name, layer in self.layers.items():
+            found[name.partition(".")[2]] = shared[MODEL][layer.part].reshape(layer.shape)
+        return {name: array.astype(np.float64) for name, array in found.items()}
+
+    def _packed(self, model: np.ndarray, stage: int, state: State) -> Vectors:
+        """The inverse of `_stage` and `_state`, into the memory of `model`."""
+        for name, layer in self.layers.items():
+            if (tensor := state.get(name.partition(".")[2])) is not None:
+                model[layer.part] = tensor.ravel()
+        beside = np.concatenate([state[name].ravel() for name in self._site.recipe.start()], dtype=np.float32)
+        return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: beside}
+
+
+def check_complete(algorithm: Algorithm, shared: Vectors) -> None:
+    """After the last round. Raises UsageError: too many rounds were void."""
+    assert isinstance(algorithm, PrivateRounds), "the run has an epsilon"
+    if missing := algorithm.missing_stages(shared):
+        raise UsageError(
+            f"the model is not complete: {missing} rounds of its recipe lack the answers of all sites; continue with "
+            f"{resume_option()} --set run.steps={algorithm.t + missing + SPARE_ROUNDS}"
+        )

@@ -1,0 +1,145 @@
+"""The settings that `privacy.epsilon` needs: filled in where an experiment leaves them out, and else checked.
+
+A recipe is fixed, so a setting that it would not read is refused, as is each one by which the data could reach a model
+or a message without noise.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from degan.errors import SettingsError
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S
+from degan.settings.schema.data import Classes, Dirichlet, Iid, Mixed, Own, People
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import Optimiser, PrivateClassifier, PrivateGenerator, Regularisation
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.privacy import Privacy
+
+# The rounds in which each recipe releases sums, and those that a run has in reserve for void ones.
+ROUNDS = {"classifier": 61, "model": 5}
+SPARE_ROUNDS = 4
+# A deadline that adapts would tell how long the sites compute.
+DEADLINE_S = 300.0
+MODE: dict[str, Any] = {"fraction": 1.0, "weighting": "uniform", "quorum": 1.0, "share_histograms": False}
+FREE_OF_MODE = ("leaders", "standby", "deadline")
+DATA = ("folder", "digits", "mnist", "fashion-mnist", "cifar10", "femnist")
+# The splits that give each sample to one worker, and drop none because of another sample.
+SPLITS = Own | Iid | Classes | Dirichlet | Mixed | People
+
+
+def filled(data: dict[str, Any]) -> dict[str, Any]:
+    """The blocks of an experiment file, with the defaults of its private recipe."""
+    names = [key for key in ROUNDS if isinstance(data.get(key), dict) and data[key].get("name") == "private"]
+    if not names:
+        return data
+
+    run = {"steps": ROUNDS[names[0]] + SPARE_ROUNDS, "checkpoint_every": 1, "keep_best": False, "baseline": False}
+    defaults: dict[str, dict[str, Any]] = {"run": run, "bus": {"on_isolation": "wait"}}
+    mode = data.get("mode", {})
+    if isinstance(mode, dict) and mode.get("name", "federated") == "federated":
+        defaults["mode"] = {"name": "federated", **MODE, "deadline": {"floor_s": DEADLINE_S, "ceiling_s": DEADLINE_S}}
+    top: dict[str, Any] = {"connect_timeout_s": CONNECT_TIMEOUT_S}
+    if names[0] == "model":
+        defaults["optimiser"], top["conditional"] = {"ema_decay": 0.0}, True
+    blocks = {key: data.get(key, {}) for key in defaults}
+    return top | data | {key: defaults[key] | block for key, block in blocks.items() if isinstance(block, dict)}
+
+
+def check(settings: Experiment) -> None:
+    """Refuse an epsilon that degan cannot account for, and a private recipe without one. Raises SettingsError."""
+    block, network = ("model", settings.model) if settings.classifier is None else ("classifier", settings.classifier)
+    is_recipe = isinstance(network, PrivateClassifier | PrivateGenerator)
+    _check_noise(settings.privacy, settings.workers)
+    if settings.privacy.epsilon is None:
+        if is_recipe:
+            raise SettingsError(f"{block}.name: private needs privacy.epsilon; set it, such as privacy: {{epsilon: 3}}")
+        return
+    if settings.is_script:
+        raise SettingsError(
+            "privacy.epsilon: degan cannot account for a script; use Opacus in its loop, without this setting"
+        )
+    settings.check_networks()
+    if not is_recipe:
+        assert network is not None, "check_networks has seen that there is one"
+        raise SettingsError(
+            f"privacy.epsilon: degan cannot account for training {block}.name: {network.__struct_config__.tag}; use "
+            "`degan new --epsilon E` (with or without --classify), or Opacus in your own loop without this setting"
+        )
+    if type(settings.mode) is not Federated:
+        raise SettingsError(
+            f"privacy.epsilon: degan cannot account for mode.name: {settings.mode.__struct_config__.tag}; set "
+            "mode.name: federated, also for one worker"
+        )
+    _check_data(settings)
+    for key, (value, needed) in _fixed(settings, settings.mode).items():
+        if value != needed:
+            shown = msgspec.json.encode(needed).decode()
+            raise SettingsError(f"{key}: with privacy.epsilon it must be {shown}; leave it out")
+    if settings.mode.deadline.floor_s != settings.mode.deadline.ceiling_s:
+        raise SettingsError(
+            "mode.deadline: with privacy.epsilon it must not adapt; give floor_s and ceiling_s one value"
+        )
+    if settings.run.steps < ROUNDS[block]:
+        raise SettingsError(f"run.steps: the private recipe takes {ROUNDS[block]} rounds; raise it, or leave it out")
+
+
+def _check_noise(privacy: Privacy, workers: int) -> None:
+    given, defaults = msgspec.structs.asdict(privacy), msgspec.structs.asdict(Privacy())
+    for name in ("delta", "budget", "colluders", "tick_s"):
+        if privacy.epsilon is None and given[name] != defaults[name]:
+            raise SettingsError(f"privacy.{name}: has no effect without privacy.epsilon; set that, or leave it out")
+    if privacy.colluders is not None and not privacy.has_secure_sum:
+        raise SettingsError("privacy.colluders: sites share the noise only with privacy.secure_sum; set that too")
+    if privacy.noise_sites(workers) < 1:
+        least = privacy.least_sites(workers)
+        raise SettingsError(f"privacy.colluders: a sum may have only {least} sites; set it below that")
+
+
+def _check_data(settings: Experiment) -> None:
+    data = settings.data
+    if data.name not in DATA:
+        raise SettingsError(
+            f"privacy.epsilon: degan cannot account for data.name: {data.name}; use images in a folder or an .npz file"
+        )
+    if not isinstance(data.split, SPLITS):
+        raise SettingsError(
+            f"data.split.kind: {data.split.__struct_config__.tag} repeats or drops samples, which privacy.epsilon does "
+            "not account for; use own, iid, classes or dirichlet"
+        )
+    for key, value in {"classes": data.classes, "channels": data.channels}.items():
+        if data.name == "folder" and not value:
+            raise SettingsError(f"data.{key}: with privacy.epsilon nothing public may follow from the data; declare it")
+
+
+def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:
+    """By key, the value of each setting that has only one with an epsilon, and that one."""
+    is_generator, run = settings.classifier is None, settings.run
+    fixed: dict[str, tuple[object, object]] = {
+        "init_from": (settings.init_from, None),
+        "keep_local": (settings.keep_local, ()),
+        "conditional": (settings.conditional, is_generator),
+        "class_statistics": (settings.class_statistics, False),
+        "loss": (settings.loss, "non_saturating"),
+        "data.validation": (settings.data.validation, 0),
+        "run.patience": (run.patience, None),
+        "run.keep_best": (run.keep_best, False),
+        "run.baseline": (run.baseline, False),
+        "run.personal": (run.personal, False),
+        "run.share_verdict": (run.share_verdict, False),
+        "bus.begin_with": (settings.bus.begin_with, None),
+        "bus.on_isolation": (settings.bus.on_isolation, "wait"),
+    }
+    blocks: dict[str, tuple[msgspec.Struct, msgspec.Struct]] = {
+        "mode": (mode, Federated(**MODE)),
+        "optimiser": (settings.optimiser, Optimiser(ema_decay=0.0) if is_generator else Optimiser()),
+        "regularisation": (settings.regularisation, Regularisation()),
+    }
+    for name, (given, needed) in blocks.items():
+        values = msgspec.structs.asdict(given)
+        for key, value in msgspec.structs.asdict(needed).items():
+            if key not in FREE_OF_MODE:
+                fixed[f"{name}.{key}"] = values[key], value
+    return fixed

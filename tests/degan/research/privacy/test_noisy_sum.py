@@ -1,0 +1,115 @@
+"""The noisy sum and the recipes' terms: the bound for one patient, the noise, and what is charged."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import Generator
+from degan.research.privacy import noisy_sum
+from degan.research.privacy.classifier_recipe import ClassifierRecipe
+from degan.research.privacy.gaussian import mu_of
+from degan.research.privacy.generator_recipe import GeneratorRecipe
+from degan.research.privacy.noisy_sum import NoisySum, Term, clipped_sum, secret_normal, weights_of
+from degan.research.privacy.recipe import tensors_of
+from degan.settings.private_defaults import ROUNDS
+from degan.settings.schema.models import PrivateGenerator
+from tests.support.pretrained import RANDOM, random_resnet
+
+
+@pytest.fixture(scope="module")
+def recipes(tmp_path_factory):
+    cache = tmp_path_factory.mktemp("cache")
+    random_resnet(cache, below="layer4")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DEGAN_CACHE", str(cache))
+        classifier, generator = PrivateNetwork(3, RANDOM), Generator(1, 3)
+        of_generator = GeneratorRecipe(PrivateGenerator(features=RANDOM), generator)
+        yield {"classifier": (ClassifierRecipe(classifier), classifier), "model": (of_generator, generator)}
+
+
+@pytest.fixture
+def seeded_system(monkeypatch):
+    monkeypatch.setattr(noisy_sum.os, "urandom", np.random.default_rng(0).bytes)
+
+
+def test_a_sum_is_that_of_the_clipped_contributions():
+    rows, columns = np.array([[3.0, 4], [0.3, 0], [0, 8], [np.nan, 1]]), np.array([[2.0], [1], [-1], [1]])
+    found = clipped_sum(Term(1, rows, columns, np.array([0, 0, 2, 2]), 3), weights_of(np.array([7, 5, 7, 9])))
+    np.testing.assert_allclose(found[..., 0], [[0.3 + 0.3, 0.4], [0, 0], [0, -0.5]])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", ROUNDS)
+def test_no_patient_moves_a_release_by_more_than_one(recipes, block):
+    (recipe, network), random = recipes[block], np.random.default_rng(0)
+    others = torch.from_numpy(random.uniform(-1, 1, (6, 1, 32, 32))).float()
+    board = (torch.arange(32)[:, None] + torch.arange(32)) % 2 * 2.0 - 1
+    extremes = torch.stack([torch.full((32, 32), value) for value in (1.0, -1.0, 1e30, math.inf, math.nan)] + [board])
+    with np.errstate(all="ignore"):
+        inputs = recipe.inputs(torch.cat([others, extremes[:, None]]))
+    np.testing.assert_allclose(inputs[:6], recipe.inputs(others), atol=1e-4)
+
+    first = recipe.start() | tensors_of(network)
+    crafted = [{name: scale * random.normal(size=one.shape) for name, one in first.items()} for scale in (1e-9, 1e9)]
+    patients = [*([6 + one] for one in range(6)), [6] * 1000, [6, 7, 8, 9, 10, 11] * 20]
+    largest = 0.0
+    for state in (first, *crafted, {name: one * np.nan for name, one in first.items()}):
+        for stage, releases in enumerate(recipe.stages[:5]):
+            for images in patients:
+                sums = []
+                for rows in (np.arange(6), np.array([*range(6), *images])):
+                    with np.errstate(all="ignore"):
+                        terms = recipe.terms(stage, state, inputs[rows], rows % 3)
+                    sums.append([clipped_sum(term, weights_of(np.minimum(rows, 6))) for term in terms])
+                assert [(term.share, one.size) for term, one in zip(terms, sums[1], strict=True)] == [
+                    (release.share, release.size) for release in releases
+                ]
+                moved = [np.linalg.norm(after - before) for before, after in zip(*sums, strict=True)]
+                assert np.isfinite(moved).all()
+                largest = max(largest, *moved)
+    assert largest == pytest.approx(1, abs=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", ROUNDS)
+def test_a_recipe_spends_its_budget_exactly(recipes, block):
+    stages = recipes[block][0].stages
+    assert len(stages) == ROUNDS[block]
+    assert sum(release.share for stage in stages for release in stage) == pytest.approx(1, abs=1e-12)
+
+
+@pytest.mark.parametrize("noise_sites", [1, 3])
+def test_a_canary_recovers_what_is_charged(seeded_system, noise_sites):
+    mu, shares, charged, trials = mu_of(3, 1e-5), np.array([0.05, 0.25, 0.7]), [], 20_000
+    scores = []
+    for images in (0, 4):
+        # The canary's images point in all directions alike, so each value of a release is a trial.
+        sites = [np.full((images, trials), 1e9), *[np.zeros((0, trials))] * (noise_sites - 1)]
+        total = sum(
+            NoisySum(
+                weights_of(np.zeros(len(rows))), mu * trials**0.5, noise_sites, lambda now, _: charged.append(now)
+            ).release([Term(share, rows) for share in shares])
+            for rows in sites
+        )
+        scores.append(shares @ total.reshape(3, trials))
+    assert (scores[1].mean() - scores[0].mean()) / scores[0].std() == pytest.approx(mu, rel=0.04)
+    assert charged == pytest.approx([mu**2 * trials] * len(charged))
+
+
+def test_the_noise_follows_no_seed():
+    drawn = []
+    for _ in range(2):
+        np.random.seed(0)
+        drawn.append(secret_normal(4))
+    assert (drawn[0] != drawn[1]).all()
+
+
+def test_a_refused_charge_releases_nothing():
+    def refuse(now, planned):
+        raise OSError(f"{now:.2f} of {planned:.2f}")
+
+    with pytest.raises(OSError, match=r"1\.00 of 3\.00"):
+        NoisySum(np.ones(1), 2.0, 1, refuse).release([Term(0.25, np.ones((1, 1)))], later_share=0.5)

@@ -1,0 +1,219 @@
+"""Runs with `privacy.epsilon`: what leaves, what the ledger remembers, and that their models are ordinary ones."""
+
+import json
+import shutil
+from collections import defaultdict
+
+import msgspec
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+
+import config
+import degan
+from degan.cli import export, generate, privacy, record
+from degan.data.sources import dataset
+from degan.errors import SettingsError
+from degan.research.privacy import noisy_sum
+from degan.research.privacy.gaussian import mu_of
+from degan.runtime import connect
+from degan.runtime.gate import Gate
+from degan.settings.loading import for_sites
+from degan.storage.runs import outgoing, protection
+from tests.support.pictures import make, save
+from tests.support.pretrained import RANDOM, random_resnet
+
+CLASSIFIER = {"classifier": {"name": "private", "features": RANDOM, "image_size": 16}}
+GENERATOR = {"model": {"name": "private", "features": RANDOM, "refine_steps": 1}}
+WRITES = ("publish", "send", "post", "put_state", "tell", "claim", "renew", "mark_finished", "leave_report")
+
+
+@pytest.fixture(autouse=True)
+def ledger(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("DEGAN_LEDGER", str(tmp_path / "ledger"))
+    return tmp_path / "ledger"
+
+
+@pytest.fixture
+def sites(tmp_path):
+    """Two folders of dark and of bright images; no site has the third class."""
+    random_resnet(tmp_path / "cache", below="layer4")
+    # With its random running means few units of that network would react to an image.
+    (path,) = (tmp_path / "cache/weights").iterdir()
+    tensors = safetensors.torch.load(path.read_bytes())
+    safetensors.torch.save_file({name: one * ("running_mean" not in name) for name, one in tensors.items()}, path)
+    random = np.random.default_rng(0)
+    for number in range(120):
+        name, level = ("dark", 40) if number % 3 else ("light", 200)
+        values = random.integers(level - 30, level + 30, (16, 16), dtype=np.uint8)
+        save(tmp_path / f"site{number % 2}/{name}/{number}.png", values)
+    return [tmp_path / "site0", tmp_path / "site1"]
+
+
+def experiment(roots=("a", "b"), network=CLASSIFIER, **privacy):
+    data = {"name": "folder", "root": list(map(str, roots)), "split": {"kind": "own"}, "channels": 1}
+    data["classes"] = ["dark", "light", "absent"]
+    blocks = {"privacy": {"epsilon": 3, "tick_s": 0} | privacy, "run": {"record": True, "evaluate_every": 0}}
+    return {"name": "cells", "peers": len(roots), "data": data} | network | blocks
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({"classifier": {"name": "cnn"}}, "classifier.name: cnn"),
+        ({"classifier": {"name": "pretrained"}}, "classifier.name: pretrained"),
+        ({"mode": {"name": "gossip"}}, "mode.name: gossip"),
+        ({"mode": {"name": "fedavg"}}, "mode.name: fedavg"),
+        ({"mode": {"weighting": "size"}}, "mode.weighting"),
+        ({"mode": {"deadline": {"floor_s": 1}}}, "mode.deadline"),
+        ({"optimiser": {"lr": 0.1}}, "optimiser.lr"),
+        ({"init_from": "runs/other"}, "init_from"),
+        ({"run": {"keep_best": True}}, "run.keep_best"),
+        ({"run": {"steps": 60}}, "run.steps"),
+        ({"data": {"name": "folder", "channels": 1}}, "data.classes"),
+        ({"data": {"name": "own"}}, "data.name: own"),
+        ({"data": {"name": "digits", "split": {"kind": "all"}}}, "data.split.kind"),
+        ({"data": {"name": "digits", "validation": 0.2}}, "data.validation"),
+        ({"privacy": {}}, "needs privacy.epsilon"),
+        ({"privacy": {"budget": 3}}, "privacy.budget"),
+        ({"privacy": {"epsilon": 3, "colluders": 1}}, "privacy.colluders"),
+    ],
+)
+def test_what_cannot_be_accounted_for_is_refused_by_name(change, named):
+    with pytest.raises(SettingsError, match=named):
+        config.build(experiment() | change)
+
+
+def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
+    settings = config.build(experiment(budget=8))
+    assert for_sites(settings).privacy.budget is None
+    assert not outgoing.without_noise(settings)
+    assert {kind.names[0] for kind in outgoing.sent_in(settings)} == {
+        *("result", "model", "final", "progress", "hello", "lease", "round_start", "goodbye", "notice", "connection")
+    }
+    page = protection.page(settings)
+    assert page.count("\n|") == 12
+    for words in ("epsilon 3 and delta 1e-05", "21%", "cohorts", "class that one site holds", "No cryptographer"):
+        assert words in page
+
+
+def test_no_patient_moves_another_one_between_training_and_test(tmp_path):
+    paths, trained = [f"{'dark' if number % 2 else 'light'}/{number}.png" for number in range(40)], []
+    for count in range(20, 41, 4):
+        settings = config.build(experiment([make(tmp_path / str(count), *paths[:count])])).at_site(0)
+        trained.append({one.file.path for one in dataset(settings.data).read("train").pictures})
+    assert all(len(before - after) == 0 for before, after in zip(trained, trained[1:], strict=False))
+    assert trained[-1] & set(paths[:20]) == trained[0] and 30 < len(trained[-1]) < 40
+
+
+def captured(settings, out, monkeypatch):
+    """By worker and method, all that has passed the gates."""
+    found, begin = defaultdict(set), Gate.__init__
+
+    def plain(value):
+        if isinstance(value, msgspec.Struct):
+            # These follow the clock.
+            return repr(msgspec.structs.replace(value, beat=0, heard=[], step=0, phase="", seen={}, common=[], term=0))
+        if isinstance(value, dict):
+            return repr({name: bytes(one) for name, one in value.items()})
+        return "" if callable(value) else value
+
+    def tapped(bus, name, write):
+        def tap(*arguments):
+            arguments = [[(a, bytes(b)) for a, b in one] if hasattr(one, "__next__") else one for one in arguments]
+            if name == "tell":
+                news = json.loads(arguments[0])
+                assert not news["metrics"] and news["stats"].keys() <= {*outgoing_progress}
+            else:
+                found[bus.worker, name].add(repr([plain(one) for one in arguments]))
+            return write(*arguments)
+
+        return tap
+
+    def tapping(gate, bus, *arguments):
+        for name in WRITES:
+            setattr(bus, name, tapped(bus, name, getattr(bus, name)))
+        begin(gate, bus, *arguments)
+
+    outgoing_progress = "step", "sent_bytes", "received_bytes", "live_peers", "retries"
+    with monkeypatch.context() as patch:
+        patch.setattr(Gate, "__init__", tapping)
+        patch.setattr(connect, "_new_incarnation", lambda settings: "0" * 12)
+        degan.train(settings, out=out, processes=False)
+    return found
+
+
+@pytest.mark.slow
+def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_path, monkeypatch):
+    real = noisy_sum.clipped_sum
+    monkeypatch.setattr(noisy_sum, "clipped_sum", lambda term, weights: np.zeros_like(real(term, weights)))
+    monkeypatch.setattr(noisy_sum, "secret_normal", lambda size: np.random.default_rng(size).normal(size=size))
+    settings = experiment(sites, GENERATOR, budget=9)
+    without = captured(settings, tmp_path / "without", monkeypatch)
+    # The only patient of a class, with colour and another size.
+    save(sites[1] / "absent/7.png", np.full((50, 70, 3), (255, 0, 9), np.uint8))
+    with_one = captured(settings, tmp_path / "with", monkeypatch)
+    assert json.loads((tmp_path / "with/w1/data.json").read_text())["train"][2] == 1
+    assert {(0, "post"), (1, "send"), (1, "put_state"), (1, "renew")} <= without.keys()
+    assert [key for key in {*without, *with_one} if without[key] != with_one[key]] == []
+
+
+@pytest.mark.slow
+def test_a_private_classifier_is_an_ordinary_one_and_its_data_stays_charged(sites, ledger, tmp_path, capsys):
+    settings = experiment(sites, epsilon=1000)
+    settings["run"]["checkpoint_every"] = 0
+    run = degan.train(settings, out=tmp_path / "run", processes=False)
+    images = torch.tensor([-0.69, 0.57])[:, None, None, None] + 0.2 * torch.arange(256.0).square().sin().view(16, 16)
+    assert run.network(1)(images).argmax(dim=1).tolist() == [0, 1]
+    assert export.main([str(run.folder), "--out", str(tmp_path / "model.safetensors")]) == 0
+    assert degan.load(tmp_path / "model.safetensors")(images).argmax(dim=1).tolist() == [0, 1]
+    assert "## Figures\n\nNone, because" in (tmp_path / "model.safetensors.md").read_text()
+    charges = [json.loads(path.read_text())["0"] for path in ledger.glob("*.json")]
+    assert charges == pytest.approx([mu_of(1000, 1e-5) ** 2] * 2)
+
+    capsys.readouterr()
+    assert record.main([str(run.folder)]) == privacy.main([str(run.folder)]) == 0
+    assert capsys.readouterr().out.count(protection.NOT_REVIEWED) == 2
+
+    # Another recipe, size, name and run folder, on a copy with a further image.
+    copy = shutil.copytree(sites[0], tmp_path / "copy")
+    make(copy, "dark/new.png", size=16)
+    with pytest.raises(degan.RunError, match=r"(?s)privacy\.budget.*1000\.00 has been spent"):
+        degan.train(
+            experiment([copy], GENERATOR, epsilon=1000) | {"name": "other"}, out=tmp_path / "2", processes=False
+        )
+
+
+@pytest.mark.slow
+def test_a_private_dataset_has_its_guarantee_and_no_figure_of_the_data(sites, tmp_path, capsys):
+    run = degan.train(experiment(sites[:1], GENERATOR, epsilon=200), out=tmp_path / "run", processes=False)
+    words = [str(run.folder), "--dataset", "--count", "30", "--out"]
+    assert generate.main([*words, str(tmp_path / "set"), "--drop-copies"]) == 2
+    shutil.rmtree(sites[0])
+    assert generate.main([*words, str(tmp_path / "set")]) == 0
+    card = (tmp_path / "set/README.md").read_text()
+    assert "epsilon 200 and delta 1e-05" in card and "## Utility" not in card and "not available" not in card
+
+    assert generate.main([str(run.folder), "--count", "60", "--out", str(tmp_path / "set.npz")]) == 0
+    with np.load(tmp_path / "set.npz") as drawn:
+        means = [drawn["images"][drawn["labels"] == label].mean() for label in (0, 1)]
+    assert means == pytest.approx([40, 200], abs=25)
+
+
+@pytest.mark.slow
+def test_sites_share_the_noise_under_a_secure_sum(sites, ledger, tmp_path, monkeypatch):
+    third, deviations, real = make(tmp_path / "site2", "dark/a.png", "dark/b.png", size=16), [], noisy_sum.deviation_of
+    monkeypatch.setattr(noisy_sum, "deviation_of", lambda *given: deviations.append(real(*given)) or deviations[-1])
+    settings = experiment([*sites, third], GENERATOR, epsilon=200, secure_sum="all", colluders=1)
+    settings["run"] |= {"steps": 5, "checkpoint_every": 0}
+    run = degan.train(settings, out=tmp_path / "run", processes=False)
+
+    mu = mu_of(200, 1e-5)
+    assert sum(1 / one**2 for one in deviations) == pytest.approx(3 * 2 * mu**2), "three sites, each half the variance"
+    assert [json.loads(path.read_text())["0"] for path in ledger.glob("*.json")] == pytest.approx([mu**2] * 3)
+    kinds = {json.loads(line)["kind"] for line in (run.folder / "w1/sent.jsonl").read_text().splitlines()}
+    assert "masked" in kinds and not kinds & {"result", "samples", "losses", "metrics"}
+    light = run.network(2)(torch.zeros(1, run.network(2).latent), torch.tensor([1]))
+    assert (light.mean().item() + 1) * 127.5 == pytest.approx(200, abs=25)
