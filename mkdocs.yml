@@ -61,13 +61,15 @@ nav:
           - At a site: site.md
           - Data protection: protection.md
           - Secure sum: secure-sum.md
+          - An epsilon for each patient: epsilon.md
+          - Outgoing messages: outgoing.md
           - Hosts: hosts.md
           - Clusters: clusters.md
           - Security: security.md
       - Research:
           - Custom algorithms: own-algorithm.md
           - Arena: arena.md
-          - Privacy: privacy.md
+          - Privacy in gossip: privacy.md
           - Attacks: attacks.md
           - From Lipizzaner: from-lipizzaner.md
           - From Fed_distill: from-fed-distill.md

@@ -81,6 +81,11 @@ stringData:
       change_range: 8.0
       value_range: 1073741824.0
       identities: []
+      epsilon: null
+      delta: 1.0e-05
+      budget: null
+      colluders: null
+      tick_s: 0.2
     run:
       steps: 5000
       log_every: 10

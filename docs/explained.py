@@ -160,6 +160,12 @@ EXPLANATIONS: dict[str, str] = {
     "classifier.resnet.width": "Feature maps of the first stage. Each later stage has twice as many as the one before.",
     "classifier.resnet.norm": "GroupNorm, or BatchNorm, whose running statistics are averaged at sync points.",
     "classifier.resnet.image_size": _SIZE,
+    "model.private.image_size": _SIZE,
+    "model.private.features": "The frozen ResNet-18, by its name on the Hugging Face hub.",
+    "model.private.symmetry": "`mirror` if left and right change no class; `dihedral` if no flip or quarter turn does.",
+    "model.private.refine_steps": "The steps in which the leader trains the layers that sharpen the shapes.",
+    "classifier.private.image_size": _SIZE,
+    "classifier.private.features": "The frozen ResNet-18, by its name on the Hugging Face hub.",
     "classifier.pretrained.image_size": _SIZE,
     "classifier.pretrained.features": "The name on huggingface.co of a ResNet-18 with torchvision's parameter names.",
     "classifier.pretrained.shrinkage": "How far the covariance is moved towards a multiple of the identity.",
@@ -520,6 +526,11 @@ EXPLANATIONS: dict[str, str] = {
     ),
     "privacy.change_range": "The largest change of a parameter in a round that the secure sum takes.",
     "privacy.value_range": "The same for buffers, and for the other vectors of an algorithm.",
+    "privacy.epsilon": "What a [private recipe](epsilon.md) spends on each patient; smaller is more private.",
+    "privacy.delta": "The probability with which epsilon may fail; keep it well below 1 / the number of patients.",
+    "privacy.budget": "The most that all runs may spend on this site's data; without a value `epsilon`.",
+    "privacy.colluders": "With a secure sum, the sites share the noise, which then protects against so many of them.",
+    "privacy.tick_s": "An answer waits for the next multiple of this time, which hides how long the site has computed.",
     "privacy.identities": (
         "Fingerprints of the other sites' [identities](secure-sum.md#identities) that this site accepts. With none, "
         "it pins each on first sight."

@@ -49,6 +49,8 @@ PATTERNS = {
     "device": "`auto`, `cpu`, `KIND`, `KIND:N`",
     "model.projected.features": "`owner/model`",
     "classifier.pretrained.features": "`owner/model`",
+    "classifier.private.features": "`owner/model`",
+    "model.private.features": "`owner/model`",
 }
 
 # What the blocks with several kinds select, by their key.

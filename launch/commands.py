@@ -85,7 +85,7 @@ SECTIONS = {
     "research": {
         "ensemble": Command("degan.cli.ensemble", "find the best mixture of a cellular run's generators"),
         "distill": Command("degan.cli.distill", "distil the teachers of a one-shot run into a student"),
-        "privacy": Command("degan.cli.privacy", "compute the privacy guarantee of gossip with noise"),
+        "privacy": Command("degan.cli.privacy", "state the privacy guarantee of an experiment with noise"),
         "attack": Command("degan.cli.attack", "run privacy attacks on a recorded gossip run"),
     },
 }

@@ -25,6 +25,7 @@ from degan.settings import Experiment, algorithms, yaml_text
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION
 from degan.settings.schema.base import Name
 from degan.settings.schema.data import OF_FILES, POINTS
+from degan.storage.runs import protection
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_whole
 from degan.utils.command_names import as_called
@@ -75,6 +76,10 @@ TEXTS = {
     "personal": "at the end each worker chooses its own model on its validation data; it never leaves",
     "shrinkage": "how far the covariance of the features is moved towards the identity",
     "fine_tune": "train the whole network on from the discriminant; raise run.steps and mode.local_steps too",
+    "symmetry": "the flips and turns that change no class, which lower the noise",
+    "epsilon": "what this run spends on each patient; smaller is more private",
+    "delta": "keep it well below 1 / the number of patients",
+    "budget": "the most that all runs may spend on this site's data; null is epsilon",
     "loss": "the adversarial loss",
     "parts": "number of slices of the model; each step sends one; auto tunes it",
     "slack": "how many steps a worker may be ahead of the slowest; 0 is synchronous, null is no bound",
@@ -125,6 +130,7 @@ def run(
     overrides: Sequence[str] = (),
     classify: bool = False,
     minutes: float | None = None,
+    epsilon: float | None = None,
 ) -> int:
     """Write the file, and print the next commands.
 
@@ -136,6 +142,7 @@ def run(
         overrides: settings of the data, as `data.key=value`.
         classify: write a classifier instead of a GAN.
         minutes: how long the run may take; None for a first run of at most about ten minutes.
+        epsilon: write a private classifier or generator that spends it.
 
     Returns:
         The exit code: 0.
@@ -151,14 +158,19 @@ def run(
         raise UsageError(f"--minutes {minutes:g}: expected a number above 0, such as 60")
     if classify and data == "movielens":
         raise UsageError("--classify: movielens has ratings, for which the file has a recommender; leave it out")
-    if classify and root is not None and isinstance(data, Unchosen):
+    if (classify or epsilon is not None) and root is not None and isinstance(data, Unchosen):
         data = "folder"
-    if classify and data not in POINTS and isinstance(mode, Unchosen):
+    if (classify and data not in POINTS or epsilon is not None) and isinstance(mode, Unchosen):
         mode = "federated"
     data = str(data)
     if data == "folder" and root is None:
         raise UsageError("--data folder: give --root DIR too, the folder with the images")
     given = _data_settings(overrides)
+    if epsilon is not None:
+        if minutes is not None:
+            raise UsageError("--minutes: with --epsilon the recipe is fixed; leave it out")
+        given |= {"name": data} | ({} if root is None else {"root": root})
+        return _conclude(_private_text(name, given, mode, peers, classify, epsilon, log), name, hosts, log)
     text = experiment_text(name, data, root, mode, peers, {"data": given}, classify)
     settings = degan.settings.build(degan.settings.parse(text))
 
@@ -188,6 +200,12 @@ def run(
         if root is not None and not is_here and not hosts:
             log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
         _say_untimed("its data is not here", minutes, log)
+    return _conclude(text, name, hosts, log)
+
+
+def _conclude(text: str, name: str, hosts: str, log: Log) -> int:
+    """Write the file, and print the next commands; returns 0. Raises UsageError."""
+    path = Path(SETTINGS)
     _write(path, text)
     log.show(f"{path}: the experiment {name}, with its settings explained")
     if hosts:
@@ -198,6 +216,58 @@ def run(
         log.show(f"train all workers on this machine with: python -m launch local {path}")
         log.show("train on several hosts: list their Redis URLs in `peers`, then see docs/hosts.md")
     return 0
+
+
+def _private_text(
+    name: str, data: dict[str, Any], mode: str, peers: int | list[str], classify: bool, epsilon: float, log: Log
+) -> str:
+    """The file of a private recipe. It may go to other sites, so it has no figure of the data. Raises UsageError."""
+    block, is_folder = "classifier" if classify else "model", data["name"] == "folder"
+    on_hosts = isinstance(peers, list)
+    data = {"split": {"kind": "own" if on_hosts and is_folder else "iid"}} | data
+    plain = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
+    plain["mode"] = {"name": str(mode)}
+    # All else is refused before the images are read.
+    degan.settings.build(plain | {"data": ({"classes": [0, 1], "channels": 1} if is_folder else {}) | data})
+
+    if is_folder and expand(data["root"], "--root").exists():
+        of_site = {key: value for key, value in data.items() if key != "name"}
+        _, blocks, _, proposed = _recipe(
+            of_site, len(peers) if isinstance(peers, list) else peers, mode, [False, None, classify, epsilon], log
+        )
+        if proposed and on_hosts:
+            log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
+        elif proposed:
+            log.warn(f"warning: {SETTINGS} has the guesses as settings; check data.{', data.'.join(proposed)}")
+        data = blocks["data"] | ({} if on_hosts else proposed) | data
+    elif is_folder and not (on_hosts and {"classes", "channels"} <= data.keys()):
+        fix = ", or declare them with --set data.classes=[A,B] --set data.channels=3" * on_hosts
+        raise UsageError(f"--root {data['root']}: there is no such folder; name the folder with the images{fix}")
+    for line in protection.statement(degan.settings.build(plain | {"data": data})):
+        log.show(line)
+
+    (top,) = _structs(type_info(Experiment))
+    kinds = {field.name: _structs(field.type) for field in top.fields}
+    (network,) = [struct for struct in kinds[block] if struct.tag == "private"]
+    lines = [
+        "# A degan experiment with differential privacy; see docs/epsilon.md. All in this file counts as public.",
+        '# A line "#key: value" is a default. To change it, remove the "#".',
+        "",
+        *_lines(top, {"name": name, "peers": peers}, ("name", "peers", "device")),
+        "",
+        "data:",
+        *_lines(kinds["data"][0], data, [*data, "root", "download", *(OF_FOLDERS if is_folder else ())], indent=2),
+        "",
+        "# The recipe is fixed: each try with other settings spends the budget again.",
+        f"{block}:",
+        "  name: private",
+        *_lines(network, {}, ("image_size",) if classify else ("symmetry",), indent=2),
+        "",
+        "privacy:",
+        *_lines(kinds["privacy"][0], {"epsilon": epsilon}, ("epsilon", "delta", "budget"), indent=2),
+        *([] if classify else ["", "run:", *_lines(kinds["run"][0], {"metrics": ["utility"]}, ("metrics",), indent=2)]),
+    ]
+    return "\n".join(lines) + "\n"
 
 
 def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:

@@ -53,7 +53,7 @@ def new(parser: ArgumentParser) -> None:
         "--data",
         metavar="NAME",
         default=Unchosen("digits"),
-        help="the dataset, as in data.name; default: digits, or folder with --classify and --root",
+        help="the dataset, as in data.name; default: digits, or folder with --root and --classify or --epsilon",
     )
     parser.add_argument("--root", metavar="DIR", help="the folder with the data, as in data.root")
     parser.add_argument(
@@ -75,6 +75,9 @@ def new(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--hosts", metavar="a,b,c", default="", help="one host per worker, instead of --workers")
     parser.add_argument("--classify", action="store_true", help="write a pretrained classifier instead of a GAN")
+    parser.add_argument(
+        "--epsilon", metavar="E", type=float, help="write a model with differential privacy for each patient, such as 3"
+    )
     parser.add_argument(
         "--minutes", metavar="N", type=float, help="how long the run may take on this machine; default: about ten"
     )
@@ -314,6 +317,9 @@ def join(parser: ArgumentParser) -> None:
         dest="is_check",
         action="store_true",
         help="check the data and the connection, and list what would be sent, without sending it",
+    )
+    parser.add_argument(
+        "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
     )
     parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
     for flag, metavar, key, text in (

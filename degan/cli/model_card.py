@@ -2,7 +2,7 @@
 
 The figures are measured on the exported weights where the test data of the training is here. Otherwise they are those
 that the run has recorded for this very model. The card leaves the site with the file, so it has no path, no address and
-no name of a site.
+no name of a site; with `privacy.epsilon` it has no figure either.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved
 from degan.storage.artifacts.script_model import Origin
-from degan.storage.runs import choice, metrics, model_names, provenance, sites, verdict
+from degan.storage.runs import choice, metrics, model_names, protection, provenance, sites, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
@@ -60,6 +60,9 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training(saved.settings, described.training, run, saved.chosen)
+    if saved.settings.has_epsilon:
+        promised = [*training, f"{protection.guarantee(saved.settings)} {protection.NOT_REVIEWED}"]
+        return _joined(title, _use(described), promised, ["None, because figures of real data would have no noise."])
     return _joined(title, _use(described), training, _figures(saved, run))
 
 
@@ -118,7 +121,7 @@ def _training(settings: Experiment, training: Training, run: Path, chosen: str) 
     if training.is_alone:
         unseen = f" It has seen no {_escaped(few(training.unseen))}." * bool(training.unseen)
         yield f"Trained by 1 site, alone.{unseen}"
-    elif study is not None:
+    elif study is not None and not settings.has_epsilon:
         reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
         yield (
             f"Trained with {_escaped(training.algorithm)} in a study of {many(len(study.sites), 'site')}, of which "

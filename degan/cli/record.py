@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
-from degan.storage.runs import identities, secure_sum_text
+from degan.storage.runs import identities, protection
 from degan.storage.runs.folder import SENT, read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise
@@ -47,7 +47,7 @@ def _record(argv: Sequence[str] | None) -> int:
     print(f"Not recorded: the relay, or the owner of a Redis, sees {BY_NAME['connection'].what}.")
     print(_guarantee(words.run))
     if (experiment := read_run(words.run, has_pictures=False).experiment) and experiment.privacy.has_secure_sum:
-        print(*secure_sum_text.statement(experiment), *identities.summaries(words.run, experiment), sep="\n")
+        print(*identities.summaries(words.run, experiment), sep="\n")
     return 0
 
 
@@ -71,6 +71,8 @@ def _content(line: dict[str, Any]) -> str:
 def _guarantee(folder: Path) -> str:
     """A sentence on the noise. The settings tell it, because only worker 0 writes the account."""
     run = read_run(folder, has_pictures=False)
+    if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
+        return "\n".join(protection.statement(run.experiment))
     if run.privacy or run.experiment is not None and has_noise(run.experiment):
         return as_called(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
     if run.experiment is None:

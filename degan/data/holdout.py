@@ -12,6 +12,11 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 
+def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
+    """As `hold_out`, but the name of each group decides alone, so that no patient moves another one to another part."""
+    return [int.from_bytes(hashlib.sha256(name).digest()[:8]) < share * 2**64 for name in groups]
+
+
 def hold_out(
     labels: Sequence[int], groups: Sequence[bytes], fixed: Sequence[bool | None], least: int = 0, share: float = 0.1
 ) -> list[bool]:

@@ -22,7 +22,7 @@ from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.extras import BY_CODE
 from degan.data.guesses import Guesses, name_repeating
 from degan.data.history import Entry, History, Rules
-from degan.data.holdout import hold_out
+from degan.data.holdout import hold_out, independently
 from degan.data.names import few, normal, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_of
 from degan.errors import DataError
@@ -79,9 +79,11 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
     return classes
 
 
-def _groups(contents: list[str], patients: list[str]) -> list[bytes]:
+def _groups(contents: list[str], patients: list[str], joins_copies: bool = True) -> list[bytes]:
     """A name for each image that those of one patient, and copies, share."""
     groups = [b"\0" + normal(who) if who else one.encode() for who, one in zip(patients, contents, strict=True)]
+    if not joins_copies:
+        return groups
     return overlap.joined(groups, contents, {group for group in groups if group.startswith(b"\0")})
 
 
@@ -89,6 +91,9 @@ def _held_out(
     numbers: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
 ) -> tuple[list[bool], str]:
     """Whether each image is held out for testing, and how. Raises DataError: `data.group_by` leaves none."""
+    if data.is_private:
+        names = _groups(contents, patients, joins_copies=False)
+        return independently(names), "about a tenth of the patients, or images, is held out for testing"
     origin = "a tenth of each class is held out for testing"
     if any(patients):
         if any(is_test := hold_out(numbers, _groups(contents, patients), fixed, least=2)):
@@ -181,7 +186,10 @@ def dataset(data: Data, file: Path) -> DataSet:
 
     def read(part: str) -> Source:
         return source_of(
-            images, numbers, _groups(contents, patients), np.flatnonzero(np.array(is_test) == (part == "test"))
+            images,
+            numbers,
+            _groups(contents, patients, not data.is_private),
+            np.flatnonzero(np.array(is_test) == (part == "test")),
         )
 
     valid_source = None

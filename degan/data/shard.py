@@ -74,6 +74,11 @@ class Shard:
         return self._source
 
     @property
+    def indices(self) -> np.ndarray:
+        """Of this worker's samples in `source`, int64 `(len(self),)`, in the order of `take`."""
+        return self._indices.copy()
+
+    @property
     def labels(self) -> np.ndarray:
         """Of this worker's samples, int64 `(len(self),)`, in the order of `take`."""
         return np.asarray(self._source.labels[self._indices])

@@ -17,13 +17,13 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.nn.utils.parametrize import is_parametrized
 
 from degan.errors import SettingsError
-from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, projected, resnet, size
+from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, private_generator, projected, resnet, size
 from degan.models.conditional import ConditionalDiscriminator, ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of
 from degan.models.weights import WEIGHTED
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import AnyModel, OwnModel
+from degan.settings.schema.models import AnyModel, OwnModel, PrivateGenerator
 from degan.utils.device_draws import drawn_on_cpu
 
 __all__ = ["build", "latent_of", "pair_of"]
@@ -93,6 +93,8 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
     Raises:
         SettingsError, UsageError: as of `build`.
     """
+    if isinstance(settings.gan, PrivateGenerator):
+        return private_generator.build(sample_shape, classes)
     generator, discriminator = build(settings.gan, sample_shape, classes * settings.conditional)
     if isinstance(generator, projected.Generator) and isinstance(discriminator, projected.Discriminator):
         # Its heads have the spectral norm in any case.

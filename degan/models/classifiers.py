@@ -38,6 +38,7 @@ from torch.nn.utils.fusion import fuse_conv_bn_eval
 from degan.errors import SettingsError
 from degan.models import custom, size
 from degan.models.backbone import PretrainedNetwork
+from degan.models.private_classifier import PrivateNetwork
 from degan.models.weights import start_uniform
 from degan.settings.schema.models import (
     AnyClassifier,
@@ -49,6 +50,7 @@ from degan.settings.schema.models import (
     OwnClassifier,
     OwnTask,
     Pretrained,
+    PrivateClassifier,
     Resnet,
 )
 
@@ -249,11 +251,13 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
     if isinstance(settings, Resnet) and settings.depth in FOUR_STAGES and max(shape[1:]) < 9:
         # One pixel is left of 8, of which BatchNorm cannot take a variance in a batch of one.
         raise SettingsError(f"classifier.image_size: depth {settings.depth} halves an image three times; use 9 or more")
-    if isinstance(settings, Pretrained):
+    if isinstance(settings, Pretrained | PrivateClassifier):
         if shape[0] not in (1, 3):
             raise SettingsError(
                 f"classifier.name: {name} needs grey or colour images, but these have {shape[0]} channels"
             )
+        if isinstance(settings, PrivateClassifier):
+            return PrivateNetwork(classes, None if is_empty else settings.features)
         fresh = PretrainedNetwork(classes, settings.fine_tune)
         return fresh if is_empty else fresh.read(settings.features)
     if len(shape) == 3:

@@ -16,7 +16,7 @@ import torch
 
 from degan.errors import WeightsError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.models import RESNET, Pretrained, Projected
+from degan.settings.schema.models import RESNET, Pretrained, PrivateClassifier, PrivateGenerator, Projected
 from degan.utils.atomic import write_whole
 from degan.utils.cache import cache_folder, locked
 
@@ -41,7 +41,9 @@ MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 def needed_by(settings: Experiment) -> list[str]:
     """The names of the weights that an experiment needs."""
     network = settings.model or settings.classifier
-    names = [network.features] if isinstance(network, Projected | Pretrained) else []
+    names = (
+        [network.features] if isinstance(network, Projected | Pretrained | PrivateClassifier | PrivateGenerator) else []
+    )
     return [*names, DINOV2] if "fd_dinov2" in settings.run.metrics else names
 
 

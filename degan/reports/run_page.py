@@ -69,7 +69,7 @@ def study_page(run: Run) -> str:
     sections = {
         "sites": sites.table,
         "study": sites.provenance,
-        "privacy": privacy.secure_sum,
+        "privacy": privacy.hidden,
         "settings": settings.section,
     }
     parts = {name: html_of(section(run)) for name, section in sections.items()}

@@ -94,7 +94,7 @@ def open_bus(
         needs_all=begin_with(settings) is None,
     )
     if outgoing.has_noise(settings) and settings.deals_samples:
-        log("with mode.noise the workers send no digest of their dataset, so they cannot check that all have the same")
+        log("with noise the workers send no digest of their dataset, so they cannot check that all have the same")
     gate: Bus = Gate(bus, settings, home)
     return _with_faults(gate, settings) if VARIABLE in os.environ else gate
 
@@ -182,6 +182,9 @@ def begin_with(settings: Experiment) -> int | None:
 
 def norm_gate(settings: Experiment) -> float:
     """`bus.norm_gate`, widened where the plain mean trains by the clock: a fast worker's change is honestly larger."""
+    if settings.has_epsilon:
+        # The sums of a recipe differ in size from round to round.
+        return 0.0
     mode = settings.mode
     is_plain = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
     return settings.bus.norm_gate * (SPEED_RATIO if is_plain else 1)

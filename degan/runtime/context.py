@@ -32,6 +32,7 @@ class Context(NamedTuple):
         is_leaving: whether this worker has been asked to end.
         tell: called with what the mode does after the last step, for the progress line.
         attack: makes this worker byzantine; None for what `DEGAN_FAULTS` asks.
+        site: with `privacy.epsilon` the `degan.research.privacy.site.Site`, whose module loads scipy.
     """
 
     settings: Experiment
@@ -49,3 +50,4 @@ class Context(NamedTuple):
     is_leaving: Callable[[], bool] = lambda: False
     tell: Callable[[str], None] = lambda stage: None
     attack: Attack | None = None
+    site: object = None

@@ -56,6 +56,11 @@ class InterruptedStep(BaseException):
 def class_of(settings: Experiment) -> type[Algorithm]:
     """The class of the algorithm that the settings name. Raises UsageError: a person's own one was not given."""
     mode = settings.mode
+    if settings.has_epsilon:
+        # It loads scipy, which other runs do not need.
+        from degan.runtime.private_rounds import PrivateRounds
+
+        return PrivateRounds
     if mode.is_own:
         return user_code.algorithm(mode)
     for folder in ("modes", "library"):

@@ -10,6 +10,7 @@ write has to be added here.
 With `mode.noise` the vectors are clipped and noised before they are encoded
 (`degan.runtime.on_graph.outgoing_pipeline`), because the worker trains on with the noised ones. Of everything else that
 depends on the data the gate lets nothing out, except for the kinds with which the accountant states no epsilon.
+With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
 
 With `privacy.secure_sum` the table lists no plain answer, loss or metric, so the gate refuses these.
 """
@@ -98,7 +99,7 @@ class Gate:
         self._allowed = {name: kind.words(settings) for kind in outgoing.sent_in(settings) for name in kind.names}
         self._agreed_settings = frozenset(between_workers(settings))
         self._has_secure_sum = settings.privacy.has_secure_sum
-        self._hides_host = bool(settings.seats)
+        self._hides_host, self._hides_start = bool(settings.seats), settings.has_epsilon
         self._record = Record(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._news = b""
         self._provenance = provenance.of(settings, bus.worker) if settings.security.study else None
@@ -220,6 +221,9 @@ class Gate:
     def _passed_lease(self, lease: Lease) -> Lease:
         if self._hides_host:
             lease = msgspec.structs.replace(lease, host=pseudonym(lease.host))
+        if self._hides_start:
+            # The time from the start of the process to its first lease grows with the number of images.
+            lease = msgspec.structs.replace(lease, birth="")
         unlisted = [name for name in lease.__struct_fields__ if name not in outgoing_fields.OF_LEASE]
         self._pass_parts([(f"{name} in a lease", getattr(lease, name)) for name in unlisted], EVERYBODY, "lease")
         self._pass("lease", EVERYBODY, msgspec.msgpack.encode(lease))

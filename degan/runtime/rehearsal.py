@@ -63,6 +63,13 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
     Raises:
         UsageError: the algorithm fails, or does not send the same in each step.
     """
+    if settings.has_epsilon:
+        # A recipe declares its sums, and is never run without a ledger.
+        from degan.runtime import private_rounds
+
+        model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
+        given, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
+        return Rehearsal(given, answer=answer)
     # degan's own algorithms send the same in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)

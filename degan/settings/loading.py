@@ -14,6 +14,7 @@ from degan.settings import (
     algorithms,
     code_option,
     pretrained_defaults,
+    private_defaults,
     redis_urls,
     script,
     seats,
@@ -45,7 +46,7 @@ PRIVATE = (
     *("script.ranks", "script.sets_steps"),
     *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
     "run.personal",
-    "privacy.identities",
+    *("privacy.identities", "privacy.budget", "privacy.tick_s"),
 )
 
 # `agreed` leaves these settings out at these values: a stored run has digests of the settings that its version knew.
@@ -71,6 +72,9 @@ ONLY_WHEN_SET: dict[str, Any] = {
     "privacy.secure_sum": None,
     "privacy.change_range": 8.0,
     "privacy.value_range": 2.0**30,
+    "privacy.epsilon": None,
+    "privacy.delta": 1e-5,
+    "privacy.colluders": None,
     "script.arguments": [],
 }
 
@@ -190,7 +194,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
         SettingsError: as `load`.
     """
     own = own or algorithms.stored(data.get("mode"))
-    data = pretrained_defaults.filled(_spelled(renamed_blocks(data, is_start), own))
+    data = private_defaults.filled(pretrained_defaults.filled(_spelled(renamed_blocks(data, is_start), own)))
     data |= {"peers": seats.listed(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(converted(data, algorithms.experiment(_mode_of(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):
@@ -203,6 +207,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
         experiment = secure_sum.filled(experiment, data)
         secure_sum.check(experiment)
         script.check_algorithm(experiment)
+        private_defaults.check(experiment)
         experiment.check()
     else:
         experiment.check_networks()
@@ -227,6 +232,8 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
 
 def for_sites(experiment: Experiment) -> Experiment:
     """The experiment without what only describes the organiser's own files, where each site has others."""
+    # No organiser sets a site's budget.
+    experiment = msgspec.structs.replace(experiment, privacy=msgspec.structs.replace(experiment.privacy, budget=None))
     if not isinstance(experiment.data.split, Own):
         return experiment
     data = msgspec.structs.replace(experiment.data, masks=None, part_folders=None, file_column=None, part_column=None)

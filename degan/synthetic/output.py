@@ -57,6 +57,8 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
         UsageError: the output or a check that was asked for is not possible; nothing is written.
         OSError: the output cannot be written.
     """
+    if request.drop_copies and sampler.settings.has_epsilon:
+        raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
     batches = sampler.batches(request.count, request.seed, request.labels, balanced=is_dataset)
     made = Samples(request.count, sampler.sample_shape, batches, sampler.classes)
@@ -97,7 +99,7 @@ def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
         problem = f"the checks need the training data ({fix}): {error}"
         if request.drop_copies or request.data is not None:
             raise UsageError(problem) from None
-        note(f"nothing is checked, and the card says so; {problem}")
+        note(f"nothing is checked{'' if sampler.settings.has_epsilon else ', and the card says so'}; {problem}")
         return None
 
 
@@ -109,6 +111,9 @@ def _notes(request: Request, made: Samples, card: Card, given_up: list[int]) -> 
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
     if given_up:
         yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; others take their place"
+    if card.sampler.settings.has_epsilon:
+        # Chance alone brings a sample close to a real image, and no sample may be dropped for that.
+        card = replace(card, copies=None, reals=None)
     if card.copies is not None and (memorised := [names[label] for label in sorted(card.copies.memorised)]):
         yield f"the generator has memorised {few(memorised)}; samples that pass the check may be poor copies"
     elif card.copies is not None and card.copies.flagged and not request.drop_copies:

@@ -84,6 +84,8 @@ def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
 def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, ...]) -> Task:
     """The task of an experiment. Raises UsageError: a custom model has no loss, or the loss takes other arguments."""
     given = custom_of(network).loss
+    if settings.has_epsilon and (given is not None or custom_of(network).optimiser is not None):
+        raise UsageError("privacy.epsilon: degan cannot account for your loss or optimiser; leave these out")
     if settings.is_discriminant:
         if given is not None or custom_of(network).optimiser is not None:
             raise UsageError(

@@ -68,7 +68,7 @@ class HandOver:
         """After the last step: leave this worker's part of the result, and its mark."""
         mode, settings = self._mode, self._settings
         if mode.ends_alike:
-            saved = mode.state()[0] if outgoing.has_noise(settings) else {}
+            saved = mode.state()[0] if outgoing.has_noise(settings) and not settings.has_epsilon else {}
             self._give_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
         elif (
             mode.bus is not None

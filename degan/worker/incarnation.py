@@ -74,6 +74,7 @@ class Incarnation:
             rehearse(settings, setup.learner)
         at_start(settings, log, releases=releases_of(settings, setup.learner))
         site_check.conclude(setup.found, log)
+        self._private_site(setup, is_dry=True)
         log(
             f"worker {self.worker} of {settings.workers}: {len(setup.shard):,} samples, "
             f"{setup.learner.size:,} parameters, device {setup.learner.device}; nothing was started"
@@ -115,6 +116,7 @@ class Incarnation:
         )
         # Before anybody is met: the others of a run should not wait for a worker that is refused.
         steps = self._resumable(checkpoints, setup)
+        site = self._private_site(setup)
 
         # Before the pid is written: a process that reads the pid may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
@@ -122,7 +124,7 @@ class Incarnation:
         with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
             mode, progress = None, Progress(self.console, settings)
             try:
-                mode = dispatch.build(self._context(setup, progress))
+                mode = dispatch.build(self._context(setup, progress)._replace(site=site))
                 progress.start()
                 hooks = injector.begin, progress.note, progress.evaluating
                 loop = Loop(setup, mode, self.out, checkpoints, steps, self.signals, log, *hooks)
@@ -178,6 +180,25 @@ class Incarnation:
             held_bytes = 4 * sum(setup.learner.sizes.values()) if str(setup.learner.device) == "cpu" else 0
             capacity.check(self.settings, 1, setup.learner.size, held_bytes)
         return setup, faults
+
+    def _private_site(self, setup: Setup, is_dry: bool = False) -> object:
+        """As `Context.site`. Raises UsageError: the budget is not enough for a new run, or as `Site`."""
+        if not self.settings.has_epsilon:
+            return None
+        # These load scipy, which other runs do not need.
+        from degan.research.privacy.site import Site
+        from degan.runtime.private_rounds import recipe_of
+
+        recipe = recipe_of(self.settings, setup.learner)
+        site = Site(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history)
+        setup.facts["model (sha256 of the features)"] = recipe.digest
+        for line in site.lines():
+            self.console.log(line)
+        if not any(self.folder.glob("checkpoints/[0-9]*")):
+            site.check_budget()
+        if not is_dry:
+            self.console.log(f"computed the features of {len(site.inputs):,} images")
+        return site
 
     def _context(self, setup: Setup, progress: Progress) -> Context:
         return Context(

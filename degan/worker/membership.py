@@ -83,7 +83,9 @@ class CompanyKeeper:
 
         if not is_ending():
             save(step)
-            if (privacy := self._settings.privacy).has_secure_sum:
+            if self._settings.has_epsilon:
+                self._log(f"a site is missing after step {step}; waiting for all (privacy.epsilon)")
+            elif (privacy := self._settings.privacy).has_secure_sum:
                 least = privacy.least_sites(self._settings.workers)
                 self._log(f"fewer than {least} sites are here after step {step}; waiting for more (privacy.secure_sum)")
             else:

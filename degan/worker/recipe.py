@@ -1,4 +1,4 @@
-"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY`: the settings that fit, as JSON.
+"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON`: the settings that fit, as JSON.
 
 `launch new` calls it, because the launcher loads no torch. Photos with classes get the recipe of the experiment `blood`
 (docs/together.md), and others that of `photos` (docs/gans.md); these pages have the measurements behind each choice.
@@ -23,12 +23,15 @@ from degan.data.sources import dataset, load
 from degan.data.splits import split
 from degan.errors import UsageError, WeightsError
 from degan.models import pretrained
+from degan.research.privacy.gaussian import mu_of
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION
+from degan.settings.schema.data import Data
 from degan.settings.schema.models import RESNET, Pretrained
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
+from degan.settings.schema.privacy import Privacy
 from degan.utils import console
 from degan.worker import duration
 from degan.worker.duration import Machine
@@ -54,6 +57,8 @@ STAGES_WITH_CLASSES = {
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # More classes than these are not written into the file.
 MOST_DECLARED = 100
+# The patients of a class times mu / sqrt(workers), below which a private model was much worse than one without noise.
+LEAST_SIGNAL = {"classifier": 60, "generator": 120}
 
 # Frozen features tell flat colours from any generator's at once, so the heads win and nothing is learnt. With classes
 # this DCGAN draws one picture for each.
@@ -151,7 +156,13 @@ def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
 
 
 def recipe(
-    given: dict[str, Any], workers: int, mode: str, may_mix: bool, minutes: float | None = None, classify: bool = False
+    given: dict[str, Any],
+    workers: int,
+    mode: str,
+    may_mix: bool,
+    minutes: float | None = None,
+    classify: bool = False,
+    epsilon: float | None = None,
 ) -> dict[str, Any]:
     """The `mode` and `blocks` of settings for a run of about `minutes`, and `lines` and `warnings` for the user.
 
@@ -179,9 +190,13 @@ def recipe(
 
     declared, warnings = declaration(whole, found), list(dict.fromkeys((*guessed, *found.warnings)))
     plain, minutes = plain | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
-    if classify:
-        result = _classifier(plain, found, whole, minutes)
-        result["blocks"]["data"] |= declared
+    if classify or epsilon is not None:
+        if epsilon is None:
+            result = _classifier(plain, found, whole, minutes)
+            result["blocks"]["data"] |= declared
+        else:
+            result = _private(folder, found, source, workers, classify, epsilon)
+            warnings += result["warnings"]
         try:
             pretrained.fetch(RESNET)
         except WeightsError as error:
@@ -229,6 +244,36 @@ def _classifier(plain: dict[str, Any], found: Found, whole: DataSet, minutes: fl
         lines += ["the images have more detail; --minutes N allows a larger size"]
     timeout = {"connect_timeout_s": max(CONNECT_TIMEOUT_S, round(3 * plans[size].seconds))}
     return {"blocks": {"data": {}, "classifier": {"image_size": size}, **timeout}, "lines": lines}
+
+
+def _private(data: Data, found: Found, source: Source, workers: int, classify: bool, epsilon: float) -> dict[str, Any]:
+    """The blocks, lines and warnings of a private recipe. All that the blocks take from the images becomes public."""
+    classes = len(found.classes)
+    if classify and classes < 2:
+        raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
+    if found.scales and not data.window:
+        raise UsageError(
+            "--epsilon: these images have more than 8 bits, and their range must not follow from the data; declare it, "
+            "such as --set data.window=[0,4095]"
+        )
+    if classes > MOST_DECLARED and not data.classes:
+        raise UsageError(
+            f"--epsilon: the names of {classes:,} classes would become public; if the folders are patients, add --set "
+            "data.group_by=folder --set data.label_column=none, and else list them with --set data.classes=[A,B]"
+        )
+
+    warnings = [] if data.classes else ["data.classes has the labels of these images, and is public; check it"]
+    groups = np.arange(len(source)) if source.groups is None else source.groups
+    patients = statistics.median(len(np.unique(groups[source.labels == label])) for label in range(classes))
+    signal = patients * mu_of(epsilon, Privacy().delta) / math.sqrt(workers)
+    if signal < (least := LEAST_SIGNAL["classifier" if classify else "generator"]):
+        warnings.append(
+            f"a typical class has {patients:,.0f} patients (or images), so the noise will drown much of the model; at "
+            f"epsilon {epsilon:g} with {workers} workers it needs about {round(patients * least / signal, -1):,.0f}"
+        )
+    what = "a private classifier on pretrained features" if classify else "a private generator of 32 x 32 pixels"
+    blocks = {"data": {"classes": list(found.classes), "channels": found.channels}}
+    return {"blocks": blocks, "lines": [f"{found.summary()}: {what}"], "warnings": warnings}
 
 
 def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:

@@ -20,10 +20,11 @@ from degan.errors import UsageError
 from degan.settings import Experiment, code_option
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
-from degan.storage.runs import events, next_command, secure_sum_text
+from degan.storage.runs import events, next_command, protection
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.outgoing import disclosure
+from degan.utils.atomic import write_whole
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
 from degan.utils.paths import expand, run_folder
@@ -52,6 +53,7 @@ def run(
     init_from: str | None = None,
     labels: Sequence[str] = (),
     script_words: Sequence[str] = (),
+    page: str | None = None,
 ) -> int:
     """Take the seat of an invitation; returns the exit code of the worker.
 
@@ -64,6 +66,7 @@ def run(
         init_from: the study's initial weights, where it has some.
         labels: the site's names of classes, as `SPELLING=CLASS`.
         script_words: this site's arguments of the study's script, which follow the study's own.
+        page: a file for the page of the site's approver.
 
     Raises:
         UsageError: the invitation or a setting cannot be used, or the site has not named the study's code.
@@ -108,8 +111,10 @@ def run(
 
         verb = "is invited to" if is_check or unread else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
-        for line in [*disclosure(experiment), *secure_sum_text.statement(experiment)]:
+        for line in [*disclosure(experiment), *protection.statement(experiment)]:
             log.log(line)
+        if page is not None:
+            _write_page(Path(page), experiment, log)
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
@@ -144,6 +149,15 @@ def run(
                 log.log(line)
         invitation.check_valid(invited, Path(file))
         return code_of_worker
+
+
+def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
+    """Raises UsageError: it cannot be written."""
+    try:
+        write_whole(path, protection.page(experiment))
+    except OSError as error:
+        raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
+    log.log(f"{path} has all this as a page for whoever approves the study.")
 
 
 def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:

@@ -75,7 +75,7 @@ def relay(
     if not (folder / RELAY / nodes.CONF).is_file():
         make(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
         log.log(f"made {folder}: keep it secret; only {folder / RELAY} may be copied to the relay's machine")
-        if experiment.bus.begin_with is None:
+        if experiment.bus.begin_with is None and not experiment.has_epsilon:
             log.log("all sites must be there at the start; with bus.begin_with: N the study begins with N of them")
     warn_of_dealt_data(experiment, log)
     passwords = read_passwords(folder, file)

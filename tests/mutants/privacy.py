@@ -143,4 +143,26 @@ MUTANTS = (
         "self._add(self._own, difference)",
         f"{OF_SHARING}test_choco_never_moves_the_mean",
     ),
+    Mutant(
+        "each image of a patient has the whole weight",
+        "degan/research/privacy/noisy_sum.py",
+        "1.0 / images[patient]",
+        "1.0 / images[patient] ** 0",
+        "tests/degan/research/privacy/test_noisy_sum.py::test_a_sum_is_that_of_the_clipped_contributions",
+    ),
+    Mutant(
+        "the ledger forgets data that has grown",
+        "degan/research/privacy/ledger.py",
+        "np.bincount(self._patients, is_known) > 0",
+        "np.bincount(self._patients, is_known) * is_known.all() > 0",
+        "tests/degan/research/privacy/test_ledger.py::"
+        "test_data_that_has_grown_shrunk_or_been_saved_again_keeps_its_charges",
+    ),
+    Mutant(
+        "with an epsilon the hold-out counts the patients of a class",
+        "degan/data/folder/parts.py",
+        "if self.data.is_private:",
+        "if False:",
+        "tests/degan/test_private_runs.py::test_no_patient_moves_another_one_between_training_and_test",
+    ),
 )

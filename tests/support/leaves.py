@@ -41,6 +41,7 @@ BLOCKS = {
 }
 # The data that a kind of a block needs, and the classifier that ratings need.
 DATA = {"people": "femnist", "matrix_factorisation": "movielens"}
+OF_EPSILON = tuple(f"privacy.{name}" for name in ("epsilon", "delta", "budget", "colluders", "tick_s"))
 # The classifier out of which pictures can be drawn.
 TEACHER = {"name": "resnet", "norm": "batch"}
 RECOMMENDER = {"name": "matrix_factorisation"}
@@ -111,6 +112,10 @@ def plain(path: str, *value: Any, **more: Any) -> dict[str, Any]:
         data = data | {"data": {"name": DATA[kind]}}
     for word in (path.rpartition(".")[2], *value):
         data = data | (BLOCKS.get(word, {}) if isinstance(word, str) else {})
+    if "[private]" in path or path in OF_EPSILON and (path != "privacy.epsilon" or value not in ((), (None,))):
+        network = {"classifier" if path.startswith("classifier") else "model": {"name": "private"}}
+        privacy = {"epsilon": 3} | ({"secure_sum": "all"} if path == "privacy.colluders" else {})
+        data = {key: data[key] for key in ("name", "peers", "data")} | network | {"privacy": privacy}
     block, key = data, ""
     *blocks, last = path.split(".")
     for part in blocks:

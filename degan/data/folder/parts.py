@@ -21,7 +21,7 @@ from degan.data.folder.layout import Layout
 from degan.data.folder.patients import Patients
 from degan.data.folder.tree import File
 from degan.data.history import History, Matches, Rules, hashed, match
-from degan.data.holdout import hold_out
+from degan.data.holdout import hold_out, independently
 from degan.data.names import normal, shown
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
@@ -78,10 +78,10 @@ class Parts:
         """The pictures of one part."""
         return [picture for picture, its in zip(self.pictures, self.is_test, strict=True) if its == is_test]
 
-    def groups(self, is_test: bool) -> list[int]:
+    def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
         """A number for each image of one part; equal for those of one patient or file, and for copies."""
         numbers: dict[bytes, int] = {}
-        samples = zip(self.joined(self.of_patients), self.is_test, strict=True)
+        samples = zip(self.joined(self.of_patients) if joins_copies else self.of_patients, self.is_test, strict=True)
         return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
 
     @property
@@ -284,6 +284,11 @@ class Divider:
 
     def _hold_out(self, parts: Parts) -> None:
         """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
+        if self.data.is_private:
+            parts.is_test = independently(parts.of_patients)
+            parts.origin += "; about a tenth of the patients, or files, is held out for testing"
+            return
+
         is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
         labels = [picture.label for picture in parts.pictures]
         fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)

@@ -171,7 +171,7 @@ def _read(
 
     def read(part: Part) -> FolderSource:
         source = FolderSource(pictures[part], contents[part], common, image_size=min(sizes[0]))
-        source.groups = np.array(parts.groups(is_test=part == "test"), dtype=np.int64)
+        source.groups = np.array(parts.groups(part == "test", joins_copies=not data.is_private), dtype=np.int64)
         return source
 
     valid, valid_warnings = None, []

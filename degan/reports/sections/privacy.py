@@ -10,7 +10,7 @@ from degan.reports.matrix import Matrix, by_place, worker_names
 from degan.reports.sections.loose import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
-from degan.storage.runs import identities, secure_sum_text
+from degan.storage.runs import identities, protection
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number, whole
 
@@ -21,7 +21,7 @@ def section(run: Run) -> list[Block]:
     """The figures of the record; a damaged one has fewer."""
     record = run.privacy
     if not record:
-        return secure_sum(run)
+        return hidden(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(whole, as_list(record.get(RESUMES))) if step is not None]
     reached, epsilon = _reached(run), number(record.get("epsilon"))
@@ -37,11 +37,15 @@ def section(run: Run) -> list[Block]:
     ]
 
 
-def secure_sum(run: Run) -> list[Block]:
-    """What the secure sum hides, if the run has one."""
-    if run.experiment is None or not (lines := secure_sum_text.statement(run.experiment)):
+def hidden(run: Run) -> list[Block]:
+    """What an epsilon or a secure sum hides, if the run has one, and what leaves a site."""
+    settings = run.experiment
+    if settings is None or not (settings.has_epsilon or settings.privacy.has_secure_sum):
         return []
-    return [Heading("Privacy"), *lines, *identities.summaries(run.folder, run.experiment)]
+    sent: list[Row] = [list(row) for row in protection.rows(settings)]
+    sites = identities.summaries(run.folder, settings) if settings.privacy.has_secure_sum else []
+    table = Table(["what leaves a site", "content", "who can read it"], sent)
+    return [Heading("Privacy"), *protection.statement(settings), *sites, table]
 
 
 def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:

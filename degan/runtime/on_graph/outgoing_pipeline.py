@@ -50,7 +50,7 @@ def state_to_send(
     if settings.privacy.has_secure_sum:
         # An optimiser's counter has its network's name, and is of this site's training alone.
         return vectors, {name: 0 if name in learner.sizes else count for name, count in counters.items()}
-    if not has_noise(settings):
+    if settings.has_epsilon or not has_noise(settings):
         return vectors, counters
     assert not any(map(names.is_moment, vectors)), "the optimiser's state is made of gradients without noise"
     mode = settings.mode_as(Gossip)

@@ -128,7 +128,8 @@ class Leader:
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
 
     def _are_too_few(self, live: list[int]) -> bool:
-        return self._needs_a_peer and set(live) <= {self._me}
+        settings = self._link.settings
+        return self._needs_a_peer and set(live) <= {self._me} or settings.has_epsilon and len(live) < settings.workers
 
     def _open_round(self, step: int) -> None:
         self._rounds.messages.open_round("result", step)

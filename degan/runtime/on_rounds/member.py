@@ -17,6 +17,7 @@ from degan.runtime.on_rounds.recovery import MISSED
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.settings.script import LONGEST_PASS_S
+from degan.storage.runs import outgoing
 from degan.training import scaling
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
@@ -42,6 +43,7 @@ class Member:
         self._link, self._driver, self._training = link, driver, driver.training
         self._shared, self._swaps, self._state = shared, swaps, state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
+        self._sends_losses = outgoing.is_sent(link.settings, "losses")
         self._has_scale, self._attack = has_scale(link.settings, link.rehearsal), attack
 
     def follow(self, sender: int, received: Received, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
@@ -79,7 +81,7 @@ class Member:
         """Answer a leader, and then pass a network on if the leader asks for that; returns the losses."""
         step, incarnations = received.round, self._rounds.roster.incarnations()
         answer, losses = self.answer(asked)
-        extras = answer_extras(received, losses)
+        extras = answer_extras(received, losses if self._sends_losses else {})
         if self._has_scale:
             answer, exponent = scaling.scaled(answer)
             extras["exponent"] = float(exponent)

@@ -123,6 +123,8 @@ class RoundsRunner(PeerRunner[Rounds]):
         model = names.of_model(learner.sizes, has_moments=mode.optimiser_state == "average")
         self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
         self.driver = Driver(settings, self._me, self._training)
+        if context.site is not None:
+            self.driver.provide(site=context.site)
 
         self._cohort = Cohort(link, peer_info)
         self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
@@ -291,6 +293,10 @@ class RoundsRunner(PeerRunner[Rounds]):
 
     def _has_company(self, step: int) -> bool:
         """Whether the round after this one can take place."""
+        # A stage of a private recipe needs all sites, and only a leader is sure to follow all.
+        needs_all = self._settings.has_epsilon and self._rounds.leader() == self._me
+        if needs_all and len(self._rounds.roster.members()) < self._settings.workers - 1:
+            return False
         if self._sites is None:
             return bool(self._rounds.roster.members())
         # The leader may see a site that this worker does not.
@@ -344,6 +350,10 @@ class RoundsRunner(PeerRunner[Rounds]):
         self._hide_update()
         self.meeting.lease.leaving()
         self._rounds.finish(self._state.step)
+        if self._settings.has_epsilon:
+            from degan.runtime.private_rounds import check_complete
+
+            check_complete(self.driver.algorithm, self._shared.by_name())
 
     def leave(self, is_together: bool) -> None:
         # The checkpoint must hold the global model of this version, not the result of this worker's last local steps.

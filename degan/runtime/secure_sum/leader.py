@@ -59,7 +59,7 @@ class SecureLeader(Leader):
         return [worker for worker in live if worker in self._cards]
 
     def _are_too_few(self, live: list[int]) -> bool:
-        return len(live) < self._least
+        return len(live) < self._least or super()._are_too_few(live)
 
     def _open_round(self, step: int) -> None:
         # A late site declines, from which the deadline learns how long it has taken.

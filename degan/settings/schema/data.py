@@ -154,6 +154,11 @@ class Data(Settings, frozen=True):
         return False
 
     @property
+    def is_private(self) -> bool:
+        """Whether the part of one patient must not depend on the other patients."""
+        return False
+
+    @property
     def class_names(self) -> tuple[str, ...]:
         """The declared classes, in label order; empty where they are inferred."""
         return tuple(map(str, self.classes))
@@ -222,13 +227,14 @@ class RunData(Data, frozen=True):
         history: the folder of the run, or of one of its workers. Its images keep their part, training or test.
         ancestor: the same of the run that `init_from` names; used until this run has a history.
         roots: the list of which `root` is one.
-        external: as `is_external`.
+        external, private: as `is_external` and `is_private`.
     """
 
     history: str = ""
     ancestor: str = ""
     roots: tuple[str, ...] = ()
     external: bool = False
+    private: bool = False
 
     @property
     def site_roots(self) -> tuple[str, ...]:
@@ -237,3 +243,7 @@ class RunData(Data, frozen=True):
     @property
     def is_external(self) -> bool:
         return self.external
+
+    @property
+    def is_private(self) -> bool:
+        return self.private

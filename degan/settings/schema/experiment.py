@@ -75,6 +75,15 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not self.keep_local and self.mode.keep_local:
             msgspec.structs.force_setattr(self, "keep_local", self.mode.keep_local)
+        if self.has_epsilon and self.data.name in OF_SITES:
+            values = msgspec.structs.asdict(self.data)
+            values.update(private=True)
+            msgspec.structs.force_setattr(self, "data", RunData(**values))
+
+    @property
+    def has_epsilon(self) -> bool:
+        """Whether the model comes from noisy sums, with differential privacy for each patient."""
+        return self.privacy.epsilon is not None
 
     @property
     def seats(self) -> list[str]:

@@ -64,6 +64,20 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     class_gain: Rate = 1.0
 
 
+class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
+    """A generator from eight noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
+
+    image_size: Literal[32] = 32
+    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    symmetry: Literal["none", "mirror", "dihedral"] = "none"
+    refine_steps: Annotated[int, msgspec.Meta(ge=0, le=2000)] = 200
+
+    @property
+    def latent(self) -> int:
+        """The network knows its own, which follows from the channels."""
+        return 0
+
+
 class OwnModel(Settings, frozen=True, tag_field="name", tag="own"):
     """Your own generator and discriminator; see [custom models](own-code.md)."""
 
@@ -100,6 +114,13 @@ class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
     features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
     fine_tune: bool = False
+
+
+class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):
+    """A dense layer on pretrained features from noisy sums; see [an epsilon for each patient](epsilon.md)."""
+
+    image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
+    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
 
 
 class MlpClassifier(Settings, frozen=True, tag_field="name", tag="mlp"):
@@ -147,12 +168,13 @@ class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
         return 0
 
 
-AnyModel = Lsgan | Dcgan | Mlp | Degan | ResnetGan | Projected | OwnModel
+AnyModel = Lsgan | Dcgan | Mlp | Degan | ResnetGan | Projected | PrivateGenerator | OwnModel
 AnyClassifier = (
     GnLenet
     | Cnn
     | Resnet
     | Pretrained
+    | PrivateClassifier
     | Logistic
     | MlpClassifier
     | MatrixFactorisation

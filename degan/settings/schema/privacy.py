@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Settings
+from degan.settings.schema.base import Positive, Settings
 
 # In a sum of two, each site would learn the other's term.
 LEAST_SITES = 3
@@ -14,6 +14,7 @@ LEAST_SITES = 3
 MOST_SITES = 200
 
 Fingerprint = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{4}(-[0-9a-f]{4}){7}\Z")]
+Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
 
 
 class Privacy(Settings, frozen=True):
@@ -23,6 +24,11 @@ class Privacy(Settings, frozen=True):
     change_range: Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)] = 8.0
     value_range: Annotated[float, msgspec.Meta(ge=1, le=1e18)] = 2.0**30
     identities: tuple[Fingerprint, ...] = ()
+    epsilon: Epsilon | None = None
+    delta: Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)] = 1e-5
+    budget: Epsilon | None = None
+    colluders: Positive | None = None
+    tick_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.2
 
     @property
     def has_secure_sum(self) -> bool:
@@ -32,3 +38,7 @@ class Privacy(Settings, frozen=True):
         """The least number of terms in a secure sum, in a run with so many workers."""
         assert self.secure_sum is not None, "the run has a secure sum"
         return max(LEAST_SITES, workers) if self.secure_sum == "all" else self.secure_sum
+
+    def noise_sites(self, workers: int) -> int:
+        """How many sites together add the full noise of `epsilon`: the honest ones in the smallest sum."""
+        return 1 if self.colluders is None else self.least_sites(workers) - self.colluders

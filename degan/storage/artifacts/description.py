@@ -163,7 +163,7 @@ def of_checkpoint(
     is_teacher = isinstance(settings.mode, OneShot) and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
     # A warm start may have brought the other classes along.
-    has_gaps = is_alone and kind == "classifier" and not settings.init_from
+    has_gaps = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon
     counts = _counts(settings, home, training.worker, found) if has_gaps else ()
     training = msgspec.structs.replace(
         training,
@@ -171,14 +171,18 @@ def of_checkpoint(
         unseen=tuple(str(name) for name, count in zip(class_names, counts, strict=False) if count == 0),
         untrained=settings.keep_local if is_organiser else (),
     )
+    steps = preprocessing.of_run(settings.data, sample_shape, record, found, is_current)
+    if settings.has_epsilon and settings.data.window:
+        # Which kinds of values the site has is no public fact.
+        steps = steps.with_window(settings.data.window)
     return Description(
         kind=kind,
         classes=classes,
         class_names=tuple(map(str, class_names)),
         sample_shape=sample_shape,
         outputs="logits" if kind == "classifier" else "values",
-        preprocessing=preprocessing.of_run(settings.data, sample_shape, record, found, is_current),
-        scaling=found.values if found else "",
+        preprocessing=steps,
+        scaling=found.values if found and not settings.has_epsilon else "",
         training=training,
         settings=_of_network(settings),
     )

@@ -7,9 +7,9 @@
 | `degan record` | the words for a line of the record |
 | `degan.privacy` | the kinds that depend on the data and have no noise: with one of them no epsilon is stated |
 | `degan hosts` | which files stay on their host |
-| docs/protection.md | its table; a test compares them |
+| docs/outgoing.md | its table; a test compares them |
 
-To send something new, add its entry here. The entry has to say what happens to it in a run with `mode.noise`. With
+To send something new, add its entry here. The entry has to say what happens to it in a run with noise. With
 `privacy.secure_sum` it is sent only if `WITH_SECURE_SUM` has it.
 `degan.storage.runs.outgoing_fields` lists the fields within the structured messages.
 """
@@ -57,7 +57,7 @@ GENERATED = (FAKES, "wandb/*/files/media/images/*")
 
 
 class WithNoise(enum.Enum):
-    """What happens to a kind in a run with `mode.noise`."""
+    """What happens to a kind in a run with `mode.noise` or `privacy.epsilon`."""
 
     PUBLIC = "sent; tells nothing about the samples"
     NOISED = "clipped and noised"
@@ -101,7 +101,11 @@ class Kind:
 
     def words(self, settings: Experiment) -> str:
         """Its content in this run."""
-        is_hidden = has_noise(settings) and self.with_noise in (WithNoise.NOISED, WithNoise.DERIVED)
+        is_hidden = (
+            has_noise(settings)
+            and not settings.has_epsilon
+            and self.with_noise in (WithNoise.NOISED, WithNoise.DERIVED)
+        )
         return " and ".join(self.phrases(settings)) + (", with noise" if is_hidden else "")
 
 
@@ -110,7 +114,7 @@ class Kind:
 
 def has_noise(settings: Experiment) -> bool:
     # An algorithm that does not gossip may have a setting of its own with this name.
-    return isinstance(settings.mode, Gossip) and not isinstance(settings.mode.noise, NoNoise)
+    return settings.has_epsilon or isinstance(settings.mode, Gossip) and not isinstance(settings.mode.noise, NoNoise)
 
 
 def _is_secure(settings: Experiment) -> bool:
@@ -188,6 +192,8 @@ def _networks(settings: Experiment) -> str:
     shared = ", ".join(network for network in networks if not _is_local(settings, network)) or "none"
     if isinstance(settings.classifier, OwnTask):
         shared = shared.replace("classifier", "model, without its frozen parameters")
+    if settings.has_epsilon:
+        return f"the {networks[0]}, computed from noised sums alone"
     if settings.is_discriminant:
         shared = shared.replace("classifier", "the classifier's head")
     return f"{shared}; not {', '.join(settings.keep_local)}" if settings.keep_local else shared
@@ -214,6 +220,10 @@ def _buffers(settings: Experiment) -> list[str]:
 
 def _trained(settings: Experiment) -> list[str]:
     mode, networks = settings.mode, _networks(settings)
+    if settings.has_epsilon:
+        of_generator = "class counts, means and covariances of coarse pixels, and means of pretrained features"
+        sums = of_generator if settings.classifier is None else "a count, pretrained features, and gradients"
+        return [f"sums over its images, clipped for each patient and noised ({sums})"]
     if _is_custom(settings):
         return [f"the vectors that the algorithm {mode.algorithm} computes from its training ({networks})"]
     if isinstance(mode, PartialExchange) and mode.exchange == "gradients":
@@ -350,6 +360,7 @@ KINDS = (
         "answers to a leader: weights, their changes, or a discriminator's gradients at generated images",
         "rounds",
         _in(InRounds),
+        WithNoise.NOISED,
         details=_answers,
     ),
     Kind(
@@ -357,14 +368,16 @@ KINDS = (
         "answers to a leader, masked so that only their sum can be read",
         "a secure sum",
         _is_secure,
+        WithNoise.NOISED,
         details=_masked,
     ),
-    Kind(("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure),
+    Kind(("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure, WithNoise.PUBLIC),
     Kind(
         ("seed", "decline", "attempt"),
         "the seed that opens a complete sum, or that it declines a round; as a leader, who is in a sum",
         "a secure sum",
         _is_secure,
+        WithNoise.PUBLIC,
     ),
     Kind(
         ("model", "given", "smooth"),
@@ -559,7 +572,8 @@ KINDS = (
         _has_peers,
         WithNoise.PUBLIC,
         details=lambda settings: [
-            "a heartbeat: its step, clock, process ID and start time, the workers that it sees, and "
+            f"a heartbeat: its step, clock, process ID{'' if settings.has_epsilon else ' and start time'}, the workers "
+            + "that it sees, and "
             + ("a pseudonym of this machine" if settings.seats else "the name of this machine")
         ],
     ),
@@ -569,6 +583,7 @@ KINDS = (
         "sampling",
         "rounds",
         _in(InRounds),
+        WithNoise.PUBLIC,
         details=_announced,
     ),
     Kind(
@@ -651,7 +666,12 @@ def disclosure(settings: Experiment) -> list[str]:
     lines = ["To the other sites alone go:", *(f"  - {line}" for line in leaving(settings))]
     lines += ["The leader of the study can read all of this too."] if _is_site(settings) else []
     lines += [f"The relay sees {line}." for line in leaving(settings, Reader.SERVER)]
-    lines += [_retention(settings)] if _is_site(settings) else []
+    return [*lines, *closing_lines(settings)]
+
+
+def closing_lines(settings: Experiment) -> list[str]:
+    """After the list of what leaves: how long the relay keeps it, and what does not leave."""
+    lines = [_retention(settings)] if _is_site(settings) else []
     if settings.mode.is_own:
         return [*lines, f"degan sends no sample and no label; the code of {settings.mode.algorithm} fills its vectors."]
     if isinstance(settings.classifier, Pretrained) and is_sent(settings, "sums"):
@@ -678,7 +698,7 @@ def kind_of_file(path: PurePath) -> str:
 
 
 def as_table() -> str:
-    """The table in Markdown, for the data protection page."""
+    """The table in Markdown, for docs/outgoing.md."""
     rows = [("in the record", "content", "when", "who can read it", "with noise"), ("---",) * 5]
     for kind in KINDS:
         with_noise = "as without" if kind.reader is Reader.LAUNCHER else kind.with_noise.value

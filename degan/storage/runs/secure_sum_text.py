@@ -1,4 +1,4 @@
-"""What the secure sum of an experiment hides, and what it does not: for `join`, the record and the report."""
+"""What the secure sum of an experiment hides, and what it does not: a part of `protection.statement`."""
 
 from __future__ import annotations
 
@@ -32,5 +32,4 @@ def statement(settings: Experiment) -> list[str]:
         "reads the keys.",
         "It holds only if the sites compare the fingerprint of their identities outside of degan: otherwise the "
         "organiser can pose as sites.",
-        "No cryptographer has reviewed the protocol.",
     ]

@@ -199,7 +199,7 @@ def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):
         degan.train(plain({"name": "partial_exchange"}), out=tmp_path, processes=False)
 
 
-def test_the_data_protection_page_has_the_table():
-    page = (Path(__file__).resolve().parents[3] / "docs" / "protection.md").read_text(encoding="utf-8")
+def test_the_page_of_outgoing_messages_has_the_table():
+    page = (Path(__file__).resolve().parents[3] / "docs" / "outgoing.md").read_text(encoding="utf-8")
     table = outgoing.as_table()
-    assert table in page, f"docs/protection.md should have:\n{table}"
+    assert table in page, f"docs/outgoing.md should have:\n{table}"

@@ -19,7 +19,7 @@ from degan.runtime.secure_sum import before_training
 from degan.runtime.secure_sum.aggregator import SecureAggregator
 from degan.runtime.secure_sum.fixed_point import FixedPoint, RangeError
 from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedError
-from degan.storage.runs import identities, outgoing, secure_sum_text
+from degan.storage.runs import identities, outgoing, protection
 from degan.storage.runs.identities import Identities, UntrustedError
 from degan.utils.integer_vectors import packed
 from launch.hosts import export
@@ -290,7 +290,7 @@ def test_a_report_has_no_metrics_and_uniform_weights_need_no_samples():
 
 
 def test_the_statement_fits_the_experiment():
-    some, every = (" ".join(secure_sum_text.statement(settings_of(privacy={"secure_sum": n}))) for n in (3, "all"))
+    some, every = (" ".join(protection.statement(settings_of(privacy={"secure_sum": n}))) for n in (3, "all"))
     assert "at least 3 of the 4" in some and "any one other site" in some and "differences between cohorts" in some
     assert "all 4 sites" in every and "up to 2 other" in every and "differences between cohorts" not in every
     assert all("No cryptographer" in text and "only one site holds" in text for text in (some, every))

@@ -25,6 +25,7 @@ from tests.support.leaves import leaves, plain, tag_key
 
 # By hand: the settings that each host may have its own way.
 PRIVATE = {
+    *("privacy.budget", "privacy.tick_s"),
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "bus.on_isolation", "run.log_every"),
     *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
     "data.extra_images",
@@ -56,11 +57,12 @@ def other(path: str) -> object:
     return next((value for value in TABLE[path].good if not same(value, usual) and value != [1]), None)
 
 
-# These settings have only one valid value.
+# These settings have only one valid value, or none without other networks.
 CHANGED = {
     path: other(path)
     for path in TABLE
     if path not in ("peers", "model[degan].image_size", "mode[federated].local_time_s")
+    and path not in ("model[private].image_size", "privacy.epsilon")
 }
 
 
