@@ -49,12 +49,14 @@ class KeptState:
                 found.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
             except TypeError as error:
                 raise UsageError(f"keep: the state of your {type(one).__name__} {error}") from None
-        generators = [random.getstate(), np.random.get_state(), exchange(generators_of(self._device))]
+        # As an array, which is far quicker to save than 625 numbers.
+        version, words, gauss = random.getstate()
+        generators = [(version, np.array(words), gauss), np.random.get_state(), exchange(generators_of(self._device))]
         return [*found, state_tree.flatten(generators)]
 
     def load(self, kept: Kept) -> None:
         """The inverse of `saved`. Raises UsageError: it is of other objects."""
-        *states, (python, numpy, of_torch) = map(state_tree.unflatten, kept)
+        *states, ((version, words, gauss), numpy, of_torch) = map(state_tree.unflatten, kept)
         before, now = [kind for kind, _ in states], [type(one).__name__ for one in self._objects]
         if before != now:
             raise UsageError(
@@ -66,7 +68,7 @@ class KeptState:
             except (ValueError, KeyError, RuntimeError) as error:
                 raise UsageError(f"keep: your {kind} does not fit the checkpoint: {error}") from None
 
-        random.setstate(python)
+        random.setstate((version, tuple(map(int, words)), gauss))
         np.random.set_state(numpy)
         for generator, state in zip(generators_of(self._device), of_torch, strict=False):
             generator.set_state(state)

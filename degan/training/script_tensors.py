@@ -131,7 +131,8 @@ def _walk(module: nn.Module, name: str, path: str = "") -> Iterator[tuple[str, s
         return
     unsaved = getattr(module, "_non_persistent_buffers_set", ())
     for key, tensor in (*module._parameters.items(), *module._buffers.items()):
-        if tensor is not None and key not in unsaved:
+        # A sparse constant, such as a graph, can be neither averaged nor saved.
+        if tensor is not None and key not in unsaved and (tensor.layout == torch.strided or tensor.requires_grad):
             yield f"{name}.{key}", path + key, tensor
     for key, child in module._modules.items():
         if child is not None:
@@ -157,6 +158,8 @@ def local_names(networks: Mapping[str, nn.Module], patterns: Sequence[str], is_s
 def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if is_lazy(tensor) or tensor.is_meta:
         raise UsageError(f"{name} has no values yet; call the model once, or load its weights, before degan.rounds")
+    if tensor.layout != torch.strided:
+        raise UsageError(f"{name} is a sparse parameter, and only dense ones are shared; make it dense, or freeze it")
     if hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id"):
         raise UsageError(f"{name} is sharded over the ranks, and rank 0 needs it whole; use DistributedDataParallel")
 
@@ -235,7 +238,7 @@ def _entries(tensors: Tensors) -> tuple[Entry, ...]:
 
 def _is_statistic(buffer: torch.Tensor) -> bool:
     # The mean of a mask's infinities, or of the largest floats, is not finite.
-    return buffer.is_floating_point() and not buffer.is_sparse and bool((buffer.float().abs() < LARGEST).all())
+    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())
 
 
 @torch.no_grad()

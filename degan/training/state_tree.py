@@ -21,6 +21,8 @@ def flatten(tree: Any) -> dict[str, torch.Tensor]:
     tensors: dict[str, torch.Tensor] = {}
 
     def plain(value: Any) -> Any:
+        if value is None or isinstance(value, str | int | float):
+            return value
         if isinstance(value, torch.Tensor):
             name = str(len(tensors))
             tensors[name] = value.detach().cpu().clone(memory_format=torch.contiguous_format)
@@ -38,8 +40,6 @@ def flatten(tree: Any) -> dict[str, torch.Tensor]:
             return {"dict": [[plain(key), plain(one)] for key, one in value.items()]}
         if isinstance(value, list | tuple):
             return {"list" if isinstance(value, list) else "tuple": [plain(one) for one in value]}
-        if value is None or isinstance(value, str | int | float):
-            return value
         if isinstance(value, np.generic):
             return value.item()
         raise TypeError(f"has a {type(value).__name__}; only tensors, numbers, text, lists and dicts are saved")

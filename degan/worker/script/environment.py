@@ -14,7 +14,7 @@ from degan.settings import Experiment
 from degan.utils import die_with_parent
 
 DATA_ROOT, WITHOUT_PEERS = "DEGAN_DATA_ROOT", "DEGAN_WITHOUT_PEERS"
-WORKER, WORKER_PID = "DEGAN_WORKER", "DEGAN_WORKER_PID"
+WORKER, WORKER_PID, SEED = "DEGAN_WORKER", "DEGAN_WORKER_PID", "DEGAN_SEED"
 OF_RANKS = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
 
 
@@ -36,7 +36,7 @@ def data_root(default: str | os.PathLike[str] | None = None) -> Path:
 
 def of_site(settings: Experiment, worker: int) -> dict[str, str]:
     """The variables that a worker sets for its script. Raises UsageError: the data's folder is missing."""
-    found = {WORKER: str(worker), WORKER_PID: str(os.getpid())}
+    found = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
     if (root := settings.data.folder) is not None:
         path = Path(root).expanduser().absolute()
         if not path.exists():

@@ -38,25 +38,39 @@ class Call:
 
         self._networks = [_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
         self._held = {name: one for name, one in self._variables().items() if one is not None and one in self._networks}
+        self._given = self._entries()
 
     def _variables(self) -> dict[str, nn.Module | None]:
         found = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
-        if isinstance(self._model, Mapping):
-            found |= {f"the network {name!r}": one for name, one in self._model.items()}
         return {name: _network(one) for name, one in found.items()}
 
-    def check_kept(self) -> None:
-        """Refuse a network whose variables all hold a new one: degan would send the old. Raises UsageError."""
-        now = self._variables()
-        for name, network in self._held.items():
-            other = now.get(name)
-            # A loop over networks, or a wrapper of the script's own, replaces nothing.
-            if other is None or other in self._networks or any(one is network for one in other.modules()):
-                continue
+    def _entries(self) -> dict[str, nn.Module | None]:
+        return {name: _network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
+
+    def check_kept(self, is_idle: bool) -> None:
+        """Refuse a network that the script has replaced: degan would send the old one.
+
+        One variable that holds another network may be a copy of the best one. So all that held the network must have
+        changed, unless the pass has left the model as it was (`is_idle`).
+
+        Raises:
+            UsageError: names a variable, or an entry of the dict.
+        """
+        now, entries = self._variables(), self._entries()
+        replaced = [f"the network {name!r}" for name, one in self._given.items() if entries.get(name) is not one]
+        for network in self._networks:
+            names = [name for name, one in self._held.items() if one is network]
+            changed = [name for name in names if self._is_other(now.get(name), network)]
+            replaced += changed if is_idle or changed == names else []
+        if replaced:
             raise UsageError(
-                f"{name} is replaced inside the loop, and degan.rounds shares the network that it was given; change "
-                "that in place, as load_state_dict does"
+                f"{replaced[0]} is replaced inside the loop, and degan.rounds shares the network that it was given; "
+                "change that in place, as load_state_dict does"
             )
+
+    def _is_other(self, found: nn.Module | None, network: nn.Module | None) -> bool:
+        # A loop over the networks, or a wrapper of the script's own, replaces nothing.
+        return found is not None and found not in self._networks and all(one is not network for one in found.modules())
 
     def refusal(self, error: UsageError) -> UsageError:
         """The error with the line of this call."""

@@ -53,7 +53,7 @@ class Rounds:
     def __init__(self, networks: dict[str, nn.Module], total: int):
         self.networks, self._total = networks, total
         self.index, self.rank = 0, ranks.rank()
-        self.is_open = self.is_finished = self._has_left = self._is_ready = False
+        self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
         self._figures: dict[str, float] = {}
         self.evidence = Evidence(networks)
 
@@ -62,6 +62,12 @@ class Rounds:
         return self._total
 
     def __iter__(self) -> Iterator[int]:
+        if self._is_iterated:
+            error = UsageError("this loop of degan.rounds is iterated a second time; put all phases into one loop")
+            if environment.WORKER_PID not in os.environ:
+                raise error
+            _refuse(Call({}).refusal(error))
+        self._is_iterated = True
         try:
             while (index := self.begin()) is not None:
                 yield index
@@ -137,10 +143,11 @@ class WorkerRounds(Rounds):
         self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
         self._tensors = ScriptTensors(networks, keep_local)
-        self._changing = [name for name in self._tensors.now() if name not in set(self._tensors.frozen)]
+        self._changing = sorted(self._tensors.now().keys() - set(self._tensors.frozen))
         device = next(one.device for one in self._tensors.now().values() if one.requires_grad)
         self._kept = KeptState(keep, device)
         self._sums: list[int] = []
+        # How many passes have changed nothing since the start; None once one has.
         self._idle_passes: int | None = 0
 
         kept = self._ranks.gather(self._kept.saved())
@@ -176,7 +183,6 @@ class WorkerRounds(Rounds):
             site.learner.pull()
             message = site.start()
         else:
-            self._call.check_kept()
             site.learner.pull()
             self._check_trained(site)
             site.kept, figures, self._figures = kept, self._figures, {}
@@ -189,19 +195,23 @@ class WorkerRounds(Rounds):
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
     def _changing_sums(self) -> list[int]:
-        """Sums that show whether a pass has changed the model; not computed once one has."""
+        """Sums that show whether a pass has changed the model."""
         tensors = self._tensors.now()
-        return [] if self._idle_passes is None or not self.site else sums_of([tensors[name] for name in self._changing])
+        return sums_of([tensors[name] for name in self._changing]) if self.site else []
 
     def _check_trained(self, site: Site) -> None:
         """Refuse a loop that trains something else than it shares. Raises UsageError."""
-        if self._idle_passes is None or self._changing_sums() != self._sums:
+        is_idle = self._changing_sums() == self._sums
+        self._call.check_kept(is_idle)
+        if not is_idle:
             self._idle_passes = None
             return
-        self._idle_passes += 1
+
         fix = "train the model that degan.rounds was given, and no copy of it"
-        if self._idle_passes > MOST_IDLE_PASSES or self._idle_passes == self._total:
-            raise UsageError(f"no pass of the loop has changed the model; {fix}")
+        if self._idle_passes is not None:
+            self._idle_passes += 1
+            if self._idle_passes > MOST_IDLE_PASSES or self._idle_passes == self._total:
+                raise UsageError(f"no pass of the loop has changed the model; {fix}")
         site.console.warn(f"pass {site.step} has not changed the model; {fix}")
 
 

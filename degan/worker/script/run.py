@@ -53,6 +53,8 @@ def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: 
         dataclasses.replace(first, out=first.out.absolute()), [os.path.abspath(script), *command[1:]], starting, is_dry
     )
     os.environ.update(environment.of_site(settings, first.worker))
+    # A process that the script starts must find the modules beside it, as without a launcher.
+    os.environ.pop("PYTHONSAFEPATH", None)
     rounds.forget()
     site.install(here)
 

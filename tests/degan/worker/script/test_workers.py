@@ -41,7 +41,9 @@ def test_one_worker_ends_bitwise_as_the_plain_script(sites, dtype, mode):
 
 
 def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_path):
-    run = sites(2, "run.record=true", after="assert sys.argv[1:] == ['--lr', '1']")
+    # A copy of the best model replaces nothing.
+    lines = {"before": "import copy; best = model", "inside": "best = copy.deepcopy(model)"}
+    run = sites(2, "run.record=true", **lines, after="assert sys.argv[1:] == ['--lr', '1']")
     assert run.train("--", "--lr", "1") == [0, 0]
 
     assert_equal(run.saved("top0", 1), run.saved("top0", 0))
