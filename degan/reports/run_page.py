@@ -107,6 +107,8 @@ def subtitle(run: Run) -> str:
         size = many(run.size, "site")
     if experiment is None:
         return size
+    if experiment.is_script:
+        return dotted(run.mode, "script", size)
     network = experiment.model or experiment.classifier
     name = str(network.__struct_config__.tag) if network else ""
     if experiment.model is not None:

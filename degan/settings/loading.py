@@ -220,6 +220,9 @@ def dump(experiment: Experiment) -> str:
     data = {key: value for key, value in _plain(experiment).items() if key != absent}
     if experiment.script == Script():
         del data["script"]
+    if experiment.is_script:
+        # These blocks would describe a training that does not take place.
+        data = {key: value for key, value in data.items() if key not in (*OF_GANS, "optimiser", "class_statistics")}
     return yaml_text.dump(data)
 
 

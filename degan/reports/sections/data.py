@@ -16,6 +16,11 @@ def section(run: Run) -> list[Block]:
     """The shards; and each different record of the data, open where a worker has left something out or warns."""
     if not run.shards and not run.data:
         return []
+    if run.experiment is not None and run.experiment.is_script:
+        # Of its data a script tells only the number of training samples.
+        rows = [(f"worker {worker}", count(sum(_counts(one, "train")))) for worker, one in sorted(run.data.items())]
+        return [Heading("Data"), Table(["", "training samples"], rows)]
+
     # The same data may lie in different folders on two hosts.
     finders: dict[str, list[int]] = {}
     for worker, record in sorted(run.data.items()):
