@@ -66,7 +66,7 @@ class Passes:
 
         Args:
             name: of the loss's scale.
-            gradients: all that the pass adds to; zeros so far where losses are scaled.
+            gradients: all that the pass adds to.
             run: makes the pass.
         """
         if self._is_plain:
@@ -77,6 +77,8 @@ class Passes:
                 run(loss)
                 return
             scale = self._scales.get(name) or LossScale.first(self._device, self._first_scale)
+            for gradient in gradients:
+                gradient.mul_(scale.factor)
             run(loss * scale.factor)
         self._scales = self._scales | {name: scale.unscale(gradients)}
 

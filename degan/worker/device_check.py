@@ -12,7 +12,7 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.training import build, device_memory, grad_scalers
+from degan.training import build, device_memory, loss_trial
 from degan.training.accumulation import Batches
 from degan.training.device import accelerators, make_current, pick_device
 from degan.training.random_generators import seeded
@@ -83,7 +83,7 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
         batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
 
     began_s = time.perf_counter()
-    with learner.passes.on_trial(), grad_scalers.refused():
+    with learner.passes.on_trial(), loss_trial.watched(learner):
         gradient, _ = learner.gradients(whole, batch)
     if not learner.has_skipped:
         learner.apply(whole, gradient)

@@ -252,7 +252,8 @@ def trained(folder, experiment, *changes):
 @on_device
 def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
     student = "{epochs: 1, epoch_steps: 2, batch: 8, first_batches: 1, new_batches: 1}"
-    mode = f"mode={{name: one_shot, students: [0], by: {{kind: inversion, preset: small, updates: 2}}, student: {student}}}"
+    by = "{kind: inversion, preset: small, updates: 2}"
+    mode = f"mode={{name: one_shot, students: [0], by: {by}, student: {student}}}"
     classifier = "classifier={name: resnet, depth: 8, width: 8, norm: batch, image_size: 8}"
     short = "run.steps=1", "run.evaluate_samples=64"
     run = trained(tmp_path, "smoke", "peers=2", "model=null", classifier, mode, *short, f"device={device}")

@@ -192,12 +192,19 @@ def adversarial(model, batch):
     return tasks.loss(model, (inputs.detach() + 0.1 * inputs.grad.sign(), batch[1]))
 
 
+def looking(model, batch):
+    value = tasks.loss(model, batch)
+    value.backward(retain_graph=True)
+    model.zero_grad()
+    return value
+
+
 def zeroed_first(model, batch):
     model.zero_grad()
     return in_halves(model, batch)
 
 
-@pytest.mark.parametrize("loss", [in_halves, adversarial, zeroed_first])
+@pytest.mark.parametrize("loss", [in_halves, adversarial, looking, zeroed_first])
 def test_a_backward_pass_within_the_loss_counts_as_in_a_plain_loop(loss):
     setup = set_up(loss=loss)
     expected, _ = plain(setup, loss, 4)
@@ -214,6 +221,12 @@ def detached(model, batch):
     return spent(model, batch).detach()
 
 
+def retained(model, batch):
+    value = tasks.loss(model, batch)
+    value.backward(retain_graph=True)
+    return value
+
+
 def scaled(model, batch):
     return torch.amp.GradScaler("cpu").scale(tasks.loss(model, batch))
 
@@ -222,6 +235,7 @@ def scaled(model, batch):
     ("loss", "name", "fix"),
     [
         (spent, False, "optimiser.accumulate"),
+        (retained, False, "optimiser.accumulate"),
         (detached, False, "optimiser.accumulate"),
         (in_halves, "float16", "optimiser.accumulate"),
         (scaled, False, "GradScaler.*optimiser.mixed_precision: float16"),
