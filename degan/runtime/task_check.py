@@ -14,7 +14,7 @@ from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.training import grad_scalers
+from degan.training import loss_trial
 from degan.training.protocol import Learner, Step
 from degan.training.task_learner import TaskLearner
 
@@ -36,7 +36,7 @@ def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvalua
     bring_back = learner.put_aside()
     try:
         if learner.custom.loss is not None:
-            with learner.passes.on_trial(), grad_scalers.refused():
+            with learner.passes.on_trial(), loss_trial.watched(learner):
                 _check_loss(learner, shard.rewound())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
