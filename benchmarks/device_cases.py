@@ -34,6 +34,7 @@ from degan import user_code
 from degan.runtime.on_rounds.runner import peers_of
 from degan.settings.schema.data import Data
 from degan.worker.setup import Setup
+from peers.exchange.auto import queued_s
 from tests.support.fleets import close, in_threads, meet_at_sync_points, memory_buses
 from tests.support.memory_bus import MemoryHub
 from tests.support.runners import new_runner
@@ -64,16 +65,18 @@ class Slow(Dataset):
 
 
 def slow_data(steps: int = 24) -> Figures:
-    """The elapsed milliseconds of a step of the U-Net, after the first steps."""
+    """The elapsed milliseconds of a step of the U-Net, after the first steps; also without the time in which the
+    training thread was ready and other programs had the cores."""
     network, tensors = plain_loop.task("unet")
     data, times = Slow(tensors, BATCH * (steps + WARM)), []
 
     def loss(model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
-        times.append(time.monotonic())
+        times.append((time.monotonic(), time.monotonic() - queued_s()))
         return plain_loop.loss(model, batch)
 
-    def step_ms() -> float:
-        return 1000 * (times[-1] - times[-steps]) / (steps - 1)
+    def step_ms(side: str = "") -> Figures:
+        both = (1000 * (last - first) / (steps - 1) for first, last in zip(times[-steps], times[-1], strict=True))
+        return dict(zip((f"{side}ms", f"{side}ms less queueing"), both, strict=True))
 
     loading = {"num_workers": LOADERS} if "num_workers" in inspect.signature(Data).parameters else {}
     run = {**QUIET, "steps": steps + WARM}
@@ -82,7 +85,7 @@ def slow_data(steps: int = 24) -> Figures:
     with tempfile.TemporaryDirectory() as folder, _silent():
         # The look at the data before the first step is not measured.
         degan.train(settings, **parts, at_sync=lambda at: setattr(data, "item_s", ITEM_S), worker=0, out=folder)
-    found = {"ms": step_ms()}
+    found = step_ms()
 
     network = copy.deepcopy(network)
     adamw = plain_loop.optimiser(network.parameters())
@@ -91,7 +94,7 @@ def slow_data(steps: int = 24) -> Figures:
             adamw.zero_grad()
             loss(network, batch).backward()
             adamw.step()
-    return found | {"plain ms": step_ms()}
+    return found | step_ms("plain ")
 
 
 @contextlib.contextmanager

@@ -61,7 +61,7 @@ class Shard:
         self._indices = np.array(indices, dtype=np.int64)
         self._seed, self._worker, self._batch_size = seed, worker, batch_size
         self._epoch, self._batch = 0, 0
-        self._order = self._permutation(0)
+        self._order, self._per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
         self.reader: Reader | None = None
 
     def __len__(self) -> int:
@@ -91,7 +91,7 @@ class Shard:
     @property
     def batches_per_epoch(self) -> int:
         """Whole batches in one epoch; at least 1."""
-        return max(1, len(self._indices) // self._batch_size)
+        return self._per_epoch
 
     @property
     def epoch(self) -> int:
@@ -101,11 +101,7 @@ class Shard:
     @property
     def drawn(self) -> int:
         """How many samples have been taken in all, earlier epochs included."""
-        return self._number * self._batch_size
-
-    @property
-    def _number(self) -> int:
-        return self._epoch * self.batches_per_epoch + self._batch
+        return (self._epoch * self._per_epoch + self._batch) * self._batch_size
 
     @property
     def wait_s(self) -> float:
@@ -119,12 +115,13 @@ class Shard:
 
     def next_batch(self) -> Batch:
         """The next samples, float32 `(batch, *sample_shape)` in [-1, 1], with their labels, int64 `(batch,)`."""
-        if self._batch == self.batches_per_epoch:
+        if self._batch == self._per_epoch:
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._permutation(self._epoch)
         start = self._batch * self._batch_size
         indices = self._order[start : start + self._batch_size]
-        batch = self._source.batch(indices) if self.reader is None else self.reader.batch(self, self._number, indices)
+        number = self._epoch * self._per_epoch + self._batch
+        batch = self._source.batch(indices) if self.reader is None else self.reader.batch(self, number, indices)
         self._batch += 1
         return batch
 

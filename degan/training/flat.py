@@ -114,7 +114,7 @@ class Group:
                 values, gradient = views[parameter]
                 yield _Place(path, owner._parameters, key, parameter, values, gradient)
 
-    @property
+    @functools.cached_property
     def size(self) -> int:
         """Number of trained parameters."""
         return self.values.numel()
@@ -124,7 +124,7 @@ class Group:
         """Number of values of the running statistics."""
         return sum(self._statistics_sizes)
 
-    @property
+    @functools.cached_property
     def is_empty(self) -> bool:
         return not self.places and not self.buffers
 
@@ -318,7 +318,8 @@ class Flat(Group):
     def clear_gradient(self) -> None:
         """Zero the gradient in place, and let the module's passes add to it."""
         self.gradient.zero_()
-        self.local.gradient.zero_()
+        if self.local.size:
+            self.local.gradient.zero_()
         self.has_gradient = True
         for place in self._places:
             # `module.zero_grad()` leaves none.

@@ -184,7 +184,7 @@ class GradientLearner(Learner):
         """The networks of a checkpoint: `modules`, and any that the end of the run has made."""
         return self.modules
 
-    @property
+    @functools.cached_property
     def _first(self) -> Flat:
         return next(iter(self._trained.values()))
 
