@@ -38,6 +38,7 @@ RATE = "lr"
 MOMENTA = "momentum", "betas"
 # The gradient of the trial step.
 TRIED = 1e-3
+_AS_THEY_ARE = contextlib.nullcontext()
 
 
 class Entry(NamedTuple):
@@ -106,7 +107,7 @@ class CustomOptimiser(Descent):
         self._inner, schedulers = make()
         self._schedule = CustomSchedule(make) if schedulers else None
         self.taken, self.epoch_steps = 0, 1
-        self._share = 1.0
+        self._share, self._is_sparse = 1.0, isinstance(self._inner, torch.optim.SparseAdam)
         self._rates = [copy.deepcopy(group.get(RATE)) for group in self._inner.param_groups]
 
     def _try(self) -> list[Entry]:
@@ -180,7 +181,8 @@ class CustomOptimiser(Descent):
             for group, rate in zip(self._inner.param_groups, self._rates, strict=True):
                 if rate is not None:
                     group[RATE] = rate * share
-        with self._gradients():
+        is_usual = self._flat.has_gradient and not self.needs_backward and not self._is_sparse
+        with _AS_THEY_ARE if is_usual else self._gradients():
             user_code.call("optimiser's step", self._inner.step, *([self._closure()] if self.needs_closure else []))
         self._flat.take_back()
 
@@ -188,7 +190,7 @@ class CustomOptimiser(Descent):
     def _gradients(self) -> Iterator[None]:
         """The gradients as the optimiser needs them; local parameters have none after their one step."""
         hidden = [] if self._flat.has_gradient else self._local
-        sparse = self._parameters + self._local if isinstance(self._inner, torch.optim.SparseAdam) else []
+        sparse = self._parameters + self._local if self._is_sparse else []
         # An optimiser that computes its own gradients puts them in the place of the views.
         replaced = self._parameters + self._local if self.needs_backward else []
         kept = {parameter: parameter.grad for parameter in (*hidden, *sparse, *replaced)}

@@ -59,6 +59,8 @@ class FaultInjector:
 
     def begin(self, step: int) -> None:
         """Inject the faults at the beginning of a step."""
+        if not self._plan.faults:
+            return
         if self._computed_s is not None and self._factor > 1:
             time.sleep((self._factor - 1) * (self._now_s() - self._computed_s))
         self._step, self._is_poisoned = step, False

@@ -73,6 +73,8 @@ class Trackers:
 
     def figures(self, step: int, values: Mapping[str, object]) -> None:
         """Note all finite numbers among the values."""
+        if not self._trackers:
+            return
         finite = numbers({key: value for key, value in values.items() if key != "step"})
         new = metrics.shown(finite.keys() - self._described)
         self._described.update(finite)
