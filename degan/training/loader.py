@@ -93,14 +93,20 @@ class _Queue(multiprocessing.queues.Queue):  # type: ignore[type-arg]
         self.put((message[0], _Failure(f"the batch cannot be sent: {type(error).__name__}: {error}")))
 
 
+class _Process(multiprocessing.context.ForkProcess):
+    def terminate(self) -> None:
+        """It ignores SIGTERM, with which torch and the end of the interpreter would end it."""
+        self.kill()
+
+
 class _Forks(multiprocessing.context.ForkContext):
     """Starts loader workers as forks, which have the dataset without reading it again, and remembers them."""
 
     def __init__(self) -> None:
-        self.processes: list[multiprocessing.context.ForkProcess] = []
+        self.processes: list[_Process] = []
 
-    def Process(self, **options: Any) -> multiprocessing.context.ForkProcess:  # type: ignore[override]
-        self.processes.append(multiprocessing.context.ForkProcess(**options))
+    def Process(self, **options: Any) -> _Process:  # type: ignore[override]
+        self.processes.append(_Process(**options))
         return self.processes[-1]
 
     def Queue(self, maxsize: int = 0) -> _Queue:

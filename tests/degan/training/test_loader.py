@@ -25,6 +25,7 @@ from degan.settings.schema.data import Data
 from degan.training import loader
 from degan.training.loader import Loader
 from tests.support.devices import assert_same, counted, on_device
+from tests.support.workers import DEADLINE_S
 
 CPU = torch.device("cpu")
 OF_MODULE = np.random.default_rng()
@@ -100,6 +101,17 @@ def test_signals_to_all_processes_leave_the_step_its_batches(processes):
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         os.kill(multiprocessing.active_children()[0].pid, number)
     assert torch.equal(drawn(shard, 5), drawn(shard_of(Noisy(), 0), 6)[1:])
+
+
+def test_a_loader_worker_that_is_left_behind_cannot_hold_up_the_end_of_the_program(processes):
+    shard = shard_of(Noisy(), 1)
+    shard.next_batch()
+    (process,) = multiprocessing.active_children()
+    # What multiprocessing does at the exit.
+    process.terminate()
+    process.join(DEADLINE_S)
+    assert process.exitcode is not None
+    shard.close()
 
 
 class Failing(Noisy):
