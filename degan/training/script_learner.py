@@ -20,7 +20,6 @@ from degan.errors import UsageError
 from degan.training.names import BUFFERS, CLASSIFIER
 from degan.training.protocol import Counters, Learner, Section, State, Vectors
 from degan.training.script_tensors import Entry, Layout, ScriptTensors, Tensors
-from peers.vectors.reduce import is_finite
 
 STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
 
@@ -147,7 +146,7 @@ class ScriptLearner(SharedWeights):
             part.copy_(_real(tensors[entry.names[0]]))
         self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
 
-        if not all(is_finite(vector) for vector in self._vectors.values() if vector.size):
+        if not all(np.isfinite(vector).all() for vector in self._vectors.values()):
             name = next(entry.names[0] for entry, part in self._parts() if not part.isfinite().all())
             raise UsageError(
                 f"{name} has NaN or infinite values, which are not sent; check the data and the learning rate"

@@ -28,7 +28,6 @@ from torch.nn.parameter import is_lazy
 
 from degan.errors import SettingsError, UsageError
 from degan.training.frozen import digest_of
-from degan.training.guard import LARGEST
 from degan.training.keep_local import local_tensors
 from degan.training.names import CLASSIFIER
 
@@ -44,6 +43,8 @@ WRAPPERS = {
 BATCH_COUNT = "num_batches_tracked"
 # Counters travel in one header.
 MOST_COUNTERS = 200
+# A buffer with larger values is a mask, whose mean may not be finite.
+LARGEST_STATISTIC = 1e19
 # Bounds of a layout that comes from another machine.
 MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
 
@@ -237,8 +238,7 @@ def _entries(tensors: Tensors) -> tuple[Entry, ...]:
 
 
 def _is_statistic(buffer: torch.Tensor) -> bool:
-    # The mean of a mask's infinities, or of the largest floats, is not finite.
-    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())
+    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST_STATISTIC).all())
 
 
 @torch.no_grad()
