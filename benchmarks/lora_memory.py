@@ -28,7 +28,7 @@ ROUNDS, WORKERS = 3, 2
 def arm(worker: str, url: str, folder: Path) -> None:
     """Train as a worker, or as the plain loop for "plain", and write the figures."""
     import degan
-    from examples import lora
+    from degan.example_files import lora
 
     steps, batch = lora.mode["local_steps"], lora.settings["data"]["batch_size"]
     called_s, figures = [], {}

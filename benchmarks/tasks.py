@@ -161,7 +161,7 @@ def study(example: ModuleType, settings: dict) -> degan.Run:
 
 def measure(name: str, seeds: int, arms: list[str], samples: Path | None) -> dict[str, list[float]]:
     """The scores of an example by arm, one for each seed."""
-    example = importlib.import_module(f"examples.{name}")
+    example = importlib.import_module(f"degan.example_files.{name}")
     if name == "regression":
         write_table(Path.cwd(), example, TRAINING_ROWS)
     torch.manual_seed(0)

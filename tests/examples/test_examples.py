@@ -12,7 +12,7 @@ import pytest
 
 import degan
 from degan import user_code
-from examples import algorithm, two_intervals
+from degan.example_files import algorithm, two_intervals
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 

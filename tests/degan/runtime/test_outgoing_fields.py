@@ -172,7 +172,7 @@ def test_every_field_of_the_structs_that_leave_is_listed():
     assert set(Lease.__struct_fields__) == set(outgoing_fields.OF_LEASE)
     assert set(SiteReport.__struct_fields__) == set(outgoing_fields.OF_REPORT)
     assert set(Provenance.__struct_fields__) == set(outgoing_fields.OF_PROVENANCE)
-    assert set(Verdict.__struct_fields__) == {*outgoing_fields.OF_VERDICT, "classes", "sites"}
+    assert set(Verdict.__struct_fields__) == {*outgoing_fields.OF_VERDICT, "classes", "sites", "elsewhere"}
     assert set(Comparison.__struct_fields__) == set(outgoing_fields.OF_COMPARISON)
     assert set(outgoing_fields.OF_REPORT.values()) | set(outgoing_fields.FACTS.values()) <= set(outgoing.BY_NAME)
 
