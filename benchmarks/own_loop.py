@@ -230,6 +230,11 @@ def nvflare(folder: Path, rounds: int, environment: Path) -> int:
     (theirs / "loopback").mkdir()
     (theirs / "loopback" / "sitecustomize.py").write_text(ON_LOOPBACK)
 
+    # Python only warns of a sitecustomize that fails.
+    check = "from nvflare.private.fed import authenticator as a; assert a._get_client_ip.__module__ == 'sitecustomize'"
+    on_loopback = os.environ | {"PYTHONPATH": str(theirs / "loopback")}
+    subprocess.run([environment / "bin" / "python", "-c", check], env=on_loopback, check=True)
+
     settings = ["--set", f"run.steps={rounds}", "--set", f"data.root=[{', '.join(f'data/{one}' for one in SITES)}]"]
     job = [environment.absolute() / "bin" / "python", "job.py", theirs, rounds]
     rows = [
@@ -248,7 +253,7 @@ def nvflare(folder: Path, rounds: int, environment: Path) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=("lines", "study", "nvflare"))
-    parser.add_argument("--rounds", type=int, default=8)
+    parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--nvflare", type=Path, default=ROOT / "build" / "loop-nvflare")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the runs")
     words = parser.parse_args()

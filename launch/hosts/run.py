@@ -153,6 +153,8 @@ def run(plan: HostsPlan, log: Output) -> int:
             is_done = is_new = False
             log.log_to(plan.out / LOG)
             local.log_start(log, len(workers), plan.resume, plan.out)
+            for line in script.cost_of_verdict(plan.experiment):
+                log.log(line)
             ending, board = _watch(plan, workers, interrupts, log)
             is_done = _conclude(plan, hosts, folders, board, ending, log)
             return ending.exit_code

@@ -17,7 +17,7 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import Experiment, code_option
+from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
 from degan.storage.runs import events, next_command, protection
@@ -186,8 +186,8 @@ def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[
 def _describe_script(code: study_code.Code, experiment: Experiment, own_words: Sequence[str], log: Log) -> None:
     command = study_code.command_of(code, [*experiment.script.arguments, *own_words])
     log.log(f"This site runs {command}, for {experiment.run.steps:,} passes. The list covers only what degan sends.")
-    if experiment.run.has_verdict:
-        log.log("For its verdict the script then runs again without peers, which takes about as long again.")
+    for line in script.cost_of_verdict(experiment):
+        log.log(line)
 
 
 def _weights(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
