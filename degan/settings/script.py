@@ -195,6 +195,14 @@ def holds_rounds_open(settings: Experiment) -> bool:
     return settings.is_script and bool(settings.bus.min_peers) and not (has_deadline or settings.privacy.has_secure_sum)
 
 
+def cost_of_verdict(settings: Experiment) -> list[str]:
+    """A line for the start of a run whose script runs again; none for any other."""
+    if not settings.is_script or not settings.run.has_verdict or settings.workers == 1:
+        return []
+    more = ", and once more for a few passes for the personal model" * settings.run.personal
+    return [f"For the verdict the script then runs again without peers, which doubles the training time{more}."]
+
+
 def with_steps(settings: Experiment, steps: int) -> Experiment:
     """The settings with another number of steps."""
     return msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, steps=steps))

@@ -10,6 +10,7 @@ from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError
+from degan.settings import script
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.folder import ENVIRONMENT
 from degan.utils.logs import EVENTS, LOG, Log, undated
@@ -115,6 +116,8 @@ def _start(
             "degan.data_root() by --set data.root=[A,B], or split by $DEGAN_WORKER"
         )
     log_start(log, plan.workers, plan.resume, folder.path)
+    for line in script.cost_of_verdict(plan.experiment):
+        log.log(line)
     fleet.start()
 
 
