@@ -161,7 +161,7 @@ def test_a_gan_accumulates_the_gradients_of_its_batches(updates):
 
 
 def test_the_gan_beside_a_one_shot_teacher_takes_one_step_for_the_accumulated_batches():
-    pair = pair_of("optimiser.accumulate=2")
+    pair = pair_of("optimiser.accumulate=2", "optimiser.algorithm=adam")
     batches = [Batch(torch.rand(4, 1, 4, 4), torch.zeros(4, dtype=torch.int64))] * 2
     Beside(pair.settings, pair, print).train(1, batches)
     assert pair.state()[1]["generator"] == 1
