@@ -40,7 +40,7 @@ class Beside:
         self._pair.scale_rates(share(self._optimiser, step, self._steps))
         losses: dict[str, float] = {}
         remaining = iter(batches)
-        for _ in batches:
+        for _ in range(len(batches) // self._optimiser.accumulate):
             self._training.begin(lambda: next(remaining))
             self._training.train()
             self._training.end()

@@ -6,6 +6,7 @@ import errno
 import signal
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -48,7 +49,9 @@ class Incarnations:
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list, train=(9,), test=(2,))
         told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None}
-        return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=[0] * 9, **told)
+        shard = mock.MagicMock(__len__=lambda _: 9)
+        told |= {"watch": lambda record: None, "finish": lambda step: None}
+        return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=shard, **told)
 
     def build_mode(self, context) -> Any:
         self.built.append((context.worker, context.facts, context.peer_info, context.may_take_over))
