@@ -57,7 +57,8 @@ STAGES_WITH_CLASSES = {
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # More classes than these are not written into the file.
 MOST_DECLARED = 100
-# The patients of a class times mu / sqrt(workers), below which a private model was much worse than one without noise.
+# The patients of a class times mu / sqrt(workers), below which `new` warns. A rule of thumb: 450 blood cells of a
+# class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 LEAST_SIGNAL = {"classifier": 60, "generator": 120}
 
 # Frozen features tell flat colours from any generator's at once, so the heads win and nothing is learnt. With classes

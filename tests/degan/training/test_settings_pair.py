@@ -315,4 +315,6 @@ ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scal
 def test_every_setting_of_these_blocks_has_its_row():
     blocks = ("model", "loss", "regularisation", "optimiser", "data.split")
     mine = {path for path in leaves() if path.startswith(blocks) and path != "optimiser.lr"}
+    # No step trains this one; see tests/degan/test_private_runs.py.
+    mine = {path for path in mine if "[private]" not in path}
     assert NETWORKS.keys() | TRAINING.keys() | LOSS.keys() | SPLITS.keys() | ELSEWHERE == mine
