@@ -16,6 +16,7 @@ import socket
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
@@ -65,7 +66,9 @@ def _run(run: Path, words: list[str]) -> int:
         urls = _meet(meeting, number, settings.workers, f"redis://:{password}@{socket.gethostname()}:{port}")
         mine = degan.settings.changed(settings, peers=urls)
         write_whole(home / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
-        code = _work(number, home / SETTINGS, run, words, ONE_TASK if settings.is_script else {})
+        os.environ.update(ONE_TASK if settings.is_script else {})
+        signals = list[int]()
+        code = _work(number, home / SETTINGS, run, words, signals.append)
         # The others may still read from this node's Redis.
         (meeting / f"{number}.ended").touch()
         _await([meeting / f"{other}.ended" for other in range(settings.workers)], PART_S)
@@ -73,7 +76,8 @@ def _run(run: Path, words: list[str]) -> int:
         has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
             run, settings.run.steps
         )
-        return UNFINISHED if has_ended_on_request else code
+        # A script may also leave its loop by itself, and would do so again.
+        return UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
     finally:
         agent.end(str(home), is_done=False)
         shutil.rmtree(home, ignore_errors=True)
@@ -110,7 +114,9 @@ def _await(files: list[Path], timeout_s: float) -> list[Path]:
     return []
 
 
-def _work(number: int, settings: Path, run: Path, words: list[str], variables: dict[str, str]) -> int:
+def _work(
+    number: int, settings: Path, run: Path, words: list[str], note_signal: Callable[[int], None] = lambda number: None
+) -> int:
     resume = ["--resume", "latest"] if any((run / f"w{number}" / "checkpoints").glob("[0-9]*")) else []
     files = ["--config", str(settings), "--out", str(run)]
     command = [sys.executable, "-m", "degan.worker", str(number), *files, *words, *resume]
@@ -118,9 +124,10 @@ def _work(number: int, settings: Path, run: Path, words: list[str], variables: d
     for one in TOGETHER:
         signal.signal(one, lambda number, frame: asked.append(number))
     command = processes.ignoring([signal.SIGUSR1, signal.SIGTERM], command)
-    process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ | variables)
+    process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ)
     while process.poll() is None:
         if asked:
+            note_signal(asked[0])
             asked.clear()
             process.send_signal(signal.SIGUSR2)
         time.sleep(POLL_S)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import config
+import degan.settings
 from launch.cluster import batch
 from launch.hosts import agent
 
@@ -20,7 +21,7 @@ class Task:
     """Task 0 of a job with two workers, whose other task is played by the test; `order` has the events."""
 
     def __init__(self, run: Path, monkeypatch) -> None:
-        self.run, self.order, self.code = run, [], 0
+        self.run, self.order, self.code, self.is_signalled = run, [], 0, False
         (run / "w0").mkdir(parents=True)
         (run / "password").write_text("secret")
         (run / "job.yaml").write_text(config.dump(config.load("smoke", ["peers=2", "run.steps=20"])))
@@ -35,8 +36,11 @@ class Task:
         monkeypatch.setattr(batch, "_work", self.work)
         monkeypatch.setattr(batch.time, "sleep", self.sleep)
 
-    def work(self, number: int, settings: Path, run: Path, words: list[str]) -> int:
+    def work(self, number: int, settings: Path, run: Path, words: list[str], note_signal) -> int:
         self.order.append("the worker ends")
+        self.tasks = os.environ.get("SLURM_NTASKS")
+        if self.is_signalled:
+            note_signal(signal.SIGUSR1)
         return self.code
 
     def sleep(self, seconds: float) -> None:
@@ -77,6 +81,17 @@ def test_a_job_goes_on_where_its_workers_have_ended_on_request(task, code, step,
     if step is not None:
         task.trains_until(step)
     assert batch.main([str(task.run)]) == expected
+
+
+@pytest.mark.parametrize(("is_signalled", "expected"), [(True, 75), (False, 0)])
+def test_a_script_sees_one_task_and_is_not_queued_again_after_its_own_break(task, monkeypatch, is_signalled, expected):
+    (task.run / "train.py").touch()
+    settings = degan.settings.load(None, ["run.steps=20"], code=f"{task.run / 'train.py'}:script")
+    (task.run / "job.yaml").write_text(config.dump(settings))
+    monkeypatch.setattr(os, "environ", {**os.environ, "SLURM_NTASKS": "2"})
+    task.is_signalled = is_signalled
+    task.trains_until(10)
+    assert batch.main([str(task.run)]) == expected and task.tasks == "1"
 
 
 def test_a_signal_before_the_worker_starts_ends_the_task_and_its_redis(task, monkeypatch):
