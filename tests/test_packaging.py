@@ -227,5 +227,6 @@ def test_every_example_works_in_an_empty_folder(installed, tmp_path, redis_url):
     run(python, examples / "two_intervals.py", "--starts", 2, cwd=tmp_path)
     run(python, examples / "own_gan.py", cwd=tmp_path)
     run(python, examples / "federated_classifier.py", cwd=tmp_path)
-    # The four examples of custom tasks run in tests/test_task_examples.py.
-    assert len(list(examples.glob("*.py"))) == 8 + 4, "a new example has its line here"
+    # The four examples of custom tasks run in tests/test_task_examples.py, those of an own loop in test_own_loop.py.
+    assert len(list((examples / "plain").glob("*.py"))) == 6
+    assert len(list(examples.glob("*.py"))) == 8 + 4 + 7, "a new example has its line here"

@@ -242,8 +242,8 @@ MUTANTS = (
     Mutant(
         "accuracy is the share of what is wrong",
         "degan/metrics/task_evaluator.py",
-        "predicted == cases.labels",
-        "predicted != cases.labels",
+        "predicted == labels",
+        "predicted != labels",
         "tests/degan/metrics/test_accuracy.py::test_the_metrics_by_hand",
     ),
     Mutant(
