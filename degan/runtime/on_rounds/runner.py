@@ -115,7 +115,7 @@ class RoundsRunner(PeerRunner[Rounds]):
             keyring = sites.keyring_of(settings, bus.worker, context.peer_info["samples"], run, log)
         link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
         # None without a secure sum.
-        self._sites = keyring and sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log)
+        self._sites = sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log) if keyring else None
         self._rounds, self._me = link.rounds, bus.worker
 
         weak = stragglers(settings)

@@ -143,7 +143,7 @@ class FixedPoint:
 
     def counters_in(self, total: np.ndarray) -> np.ndarray:
         """The mean change of each counter, float64."""
-        return self.parts(total)[0][: self._counters] / self._wide_scale
+        return np.asarray(self.parts(total)[0][: self._counters] / self._wide_scale)
 
     def size_of(self, name: str) -> int:
         """The number of values of a vector. Raises KeyError."""
