@@ -11,7 +11,6 @@ from degan.runtime import training
 from degan.runtime.alone import AloneRunner
 from degan.training import flat
 from degan.training import learner as base
-from degan.training.protocol import Learner
 from tests.degan.modes import test_oracles as oracles
 from tests.degan.training.test_step import DESCENT, experiment, new_pair, reals
 from tests.support.classifiers import experiment as of_classifier
@@ -25,13 +24,13 @@ def move_away(monkeypatch):
     """Makes new learners as if they were on a GPU."""
 
     def move():
-        original = Learner.__init__
+        original = base.GradientLearner.__init__
 
         def init(self, *arguments):
             original(self, *arguments)
             self._is_near = False
 
-        monkeypatch.setattr(Learner, "__init__", init)
+        monkeypatch.setattr(base.GradientLearner, "__init__", init)
         for module in (base, training):
             monkeypatch.setattr(module, "to_numpy", lambda tensor: flat.to_numpy(tensor).copy())
 
