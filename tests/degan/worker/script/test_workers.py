@@ -91,6 +91,20 @@ def test_a_killed_run_resumes_bitwise(sites, dtype, mode):
     assert_equal(killed.saved("final", 1), whole.saved("final", 1))
 
 
+def test_another_worker_leads_after_the_leaders_death_and_all_stop_together(sites):
+    inside = (
+        "if (epoch, W) == (1, 0): os.kill(os.getpid(), signal.SIGKILL)\n"
+        "if (epoch, W) == (2, 2): os.kill(os.getpid(), signal.SIGUSR2)"
+    )
+    run = sites(3, "run.steps=1000", "bus.lease_s=5", inside=inside)
+    assert run.train() == [-signal.SIGKILL, 0, 0]
+
+    assert_equal(run.saved("top2", 1), run.saved("top2", 2))
+    newest = [max((run.run / f"w{worker}" / "checkpoints").iterdir()) for worker in (1, 2)]
+    assert newest[0].name == newest[1].name and not run.has_saved("final", 1)
+    assert_equal(*(load_file(folder / "model.safetensors") for folder in newest))
+
+
 def test_a_stop_ends_the_script_before_the_code_after_its_loop(sites):
     run = sites(1, inside="if epoch == 1: os.kill(os.getpid(), signal.SIGTERM)")
     assert run.train() == [0]
