@@ -23,11 +23,10 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
 
 from degan.training.device import pick_device
 from tests.support import fake_device
@@ -36,6 +35,8 @@ from tests.support.workers import DEADLINE_S
 
 # Such as cuda or mps; empty for the simulated device.
 REAL = os.environ.get("DEGAN_TEST_DEVICE", "")
+# As `fake_device.STATE.counts`.
+_DISPATCHED: Counter[tuple[int, str, str]] = Counter()
 
 
 def on_device(test: Callable) -> Callable:
@@ -66,6 +67,8 @@ def _run(module: str, name: str, arguments: dict, failure: Path) -> None:
     sys.stdout, sys.stderr = (os.fdopen(number, "w", 1, closefd=False) for number in (1, 2))
     try:
         device = pick_device(REAL) if REAL else fake_device.install()
+        if REAL:
+            _watch_new_threads()
         torch.manual_seed(0)
         getattr(importlib.import_module(module), name).test(device=device, **arguments)
     except BaseException as error:
@@ -93,44 +96,42 @@ def counted(is_this_thread: bool = False, by_dispatch: bool = bool(REAL)) -> Ite
 
     Args:
         is_this_thread: leave out the waits and bytes of other threads.
-        by_dispatch: watch torch's dispatcher, as a real device needs it. That sees this thread and those that start
-            in the block, but neither events nor `torch.tensor(values, device=...)`.
+        by_dispatch: watch torch's dispatcher, as a real device needs it. That sees neither events nor
+            `torch.tensor(values, device=...)`.
     """
     found: Counter[str] = Counter()
-    thread = threading.get_ident() if is_this_thread else None
-    if not by_dispatch:
-        before = fake_device.totals(thread)
+    thread, counts = threading.get_ident() if is_this_thread else None, _DISPATCHED if by_dispatch else None
+    before = fake_device.totals(thread, counts)
+    is_watched = isinstance(_get_current_dispatch_mode(), _Counting)
+    with _Counting() if by_dispatch and not is_watched else contextlib.nullcontext():
         yield found
-        found.update(fake_device.totals(thread) - before)
-        return
+    found.update(fake_device.totals(thread, counts) - before)
 
+
+def _watch_new_threads() -> None:
+    """A dispatch mode holds in one thread, and a thread may start long before a test counts."""
     start = threading.Thread._bootstrap_inner
 
-    def watched(other: threading.Thread) -> None:
-        with contextlib.nullcontext() if is_this_thread else _Counting(found):
-            start(other)
+    def watched(thread: threading.Thread) -> None:
+        with _Counting():
+            start(thread)
 
-    with mock.patch.object(threading.Thread, "_bootstrap_inner", watched), _Counting(found):
-        yield found
+    threading.Thread._bootstrap_inner = watched
 
 
 class _Counting(TorchDispatchMode):
-    def __init__(self, counts: Counter[str]):
-        super().__init__()
-        self._counts = counts
-
     def __torch_dispatch__(self, op, types, args=(), kwargs=None):
-        kwargs = kwargs or {}
+        kwargs, thread = kwargs or {}, threading.get_ident()
         result, name = op(*args, **kwargs), op.overloadpacket.__name__
         if name in ("copy_", "_to_copy"):
             source = args[name == "copy_"]
             if source.is_cpu != result.is_cpu and result.numel():
-                self._counts["bytes_to_host" if result.is_cpu else "bytes_to_device"] += min(
+                _DISPATCHED[thread, "bytes_to_host" if result.is_cpu else "bytes_to_device", ""] += min(
                     source.nbytes, result.nbytes
                 )
                 is_async = kwargs.get("non_blocking") or any(args[2:])
-                self._counts["wait"] += not (is_async and (not result.is_cpu or result.is_pinned()))
+                _DISPATCHED[thread, "wait", ""] += not (is_async and (not result.is_cpu or result.is_pinned()))
         elif args and torch.is_tensor(args[0]) and not args[0].is_cpu:
-            self._counts["wait"] += name in fake_device.WAITS
-            self._counts["kernels"] += not op.is_view
+            _DISPATCHED[thread, "wait", ""] += name in fake_device.WAITS
+            _DISPATCHED[0, "kernels", ""] += not op.is_view
         return result
