@@ -63,7 +63,10 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     if saved.settings.has_epsilon:
         promised = [*training, f"{protection.guarantee(saved.settings)} {protection.NOT_REVIEWED}"]
         return _joined(title, _use(described), promised, ["None, because figures of real data would have no noise."])
-    return _joined(title, _use(described), training, _figures(saved, run))
+    use = list(_use(described))
+    if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
+        use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
+    return _joined(title, use, training, _figures(saved, run))
 
 
 def of_script(origin: Origin, run: Path) -> str:

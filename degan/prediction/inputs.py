@@ -19,6 +19,7 @@ from degan import user_code
 from degan.data import array_files
 from degan.data.array_files import StoredArray
 from degan.data.custom import given, raw, valid_part
+from degan.data.custom.raw_contents import contents_of
 from degan.data.custom.raw_parts import items_of
 from degan.data.data_set import PARTS
 from degan.data.dataset_summary import LeftOut
@@ -227,7 +228,12 @@ class Inputs:
         filled = {str(part): one for part, one in parts.items() if one is not None and len(one)}
         if not filled:
             raise DataError("your dataset finds no samples there")
-        return filled
+        # New data has no parts, so a function may return it for each.
+        distinct: dict[str, Any] = {}
+        for part, dataset in filled.items():
+            if not any(_are_equal(dataset, other) for other in distinct.values()):
+                distinct[part] = dataset
+        return distinct
 
     def _item(self, dataset: Any, number: int, name: str) -> Any:
         if not self._described.sample_shape:
@@ -257,6 +263,21 @@ def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
     if not filled:
         raise DataError("its array has no rows")
     return filled
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    """Whether two datasets have the same items; False where that cannot be told."""
+    if len(first) != len(second):
+        return False
+    with contextlib.suppress(UsageError):
+        for number in range(len(first)):
+            one, other = (
+                contents_of(user_code.call("dataset", items_of, dataset, [number]), 1) for dataset in (first, second)
+            )
+            if one is None or one != other:
+                return False
+        return True
+    return False
 
 
 def _has_arrays(name: str) -> bool:

@@ -53,6 +53,15 @@ def _quoted(cell: str) -> str:
     return '"' + cell.replace('"', '""') + '"' if re.search(r'[",;]|^\s|\s$', cell) else cell
 
 
+def is_other_table(file: Path) -> bool:
+    """Whether a CSV file exists that holds no predictions, such as a label list. Raises OSError."""
+    if file.suffix.lower() != ".csv" or not file.is_file():
+        return False
+    with open(file, encoding="utf-8-sig", errors="replace") as table:
+        head = table.readline(1000)
+    return bool(head) and not head.startswith(",".join(COLUMNS))
+
+
 def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
     """Raises OSError."""
     cells = [_quoted(as_text(name)) for name in classes]

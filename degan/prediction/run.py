@@ -157,6 +157,8 @@ def _check(request: Request) -> None:
             raise UsageError(f"there is no {shown(path)}; name the file or the folder with the new data")
         if out is not None and out.exists() and out.samefile(path):
             raise UsageError(f"--out {out} would replace the input; choose another name")
+    if out is not None and output.is_other_table(out):
+        raise UsageError(f"--out {out} is a table of something other than predictions; choose another name")
 
 
 def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:

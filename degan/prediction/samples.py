@@ -87,6 +87,8 @@ class Preprocessor:
             if array.shape[1:] != (width,) or array.dtype.kind not in "uif":
                 raise DataError(f"{found}; expected n x {width} numbers")
             return
+        if len(array.shape) == 3 and array.shape[0] == self._shape[0] == 3:
+            raise DataError(f"{found}: one colour image, or three grey ones; make it 1 x 3 x H x W, or 3 x 1 x H x W")
         forms = "expected n x H x W, with 1, 3 or 4 channels before H or after W, or volumes n x D x H x W"
         try:
             *_, height, width, _ = as_volumes(np.zeros((1, *array.shape[1:]), array.dtype), "").shape

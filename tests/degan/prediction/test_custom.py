@@ -137,3 +137,16 @@ def test_a_task_on_a_folder_gets_images_but_no_labels(uses_labels, photos, tmp_p
         expected = run.network()(torch.ones(192)).detach()
         found = run.predict(np.full((1, 20, 30), 255, np.uint8)).outputs["outputs"]
         np.testing.assert_allclose(found[0], expected, atol=1e-6)
+
+
+def test_new_data_that_a_dataset_returns_for_each_part_is_predicted_once(tmp_path):
+    def dataset(root, part):
+        inputs = np.loadtxt(root, np.float32, ndmin=2) + (part == "test" and root.endswith("old.txt"))
+        return (inputs, inputs[:, :1].copy()) if part in ("train", "test") else None
+
+    np.savetxt(tmp_path / "old.txt", np.arange(12).reshape(6, 2) * 2)
+    np.savetxt(tmp_path / "new.txt", np.arange(6).reshape(3, 2))
+    settings = SETTINGS | {"data": {"root": str(tmp_path / "old.txt"), "batch_size": 2}}
+    run = train(tmp_path, settings, model=nn.Linear(2, 1), loss=nn.MSELoss(), data=dataset)
+    assert list(run.predict(tmp_path / "new.txt").files) == [f"new.txt#{number}" for number in range(3)]
+    assert len(run.predict(tmp_path / "old.txt").files) == 12

@@ -16,6 +16,7 @@ import yaml
 from PIL import Image
 
 import degan
+from degan.cli import predict
 from degan.errors import UsageError
 from degan.prediction import run as running
 from degan.prediction.output import as_text
@@ -223,3 +224,11 @@ def test_a_large_array_is_never_in_memory_and_shows_progress(run, predicted, tmp
 def test_a_device_gives_the_same_answers(device, run, photos):
     there, here = (degan.Run(run).predict(photos / "test", device=name) for name in (str(device), "cpu"))
     np.testing.assert_allclose(there.probabilities, here.probabilities, atol=5e-3)
+
+
+def test_an_ambiguous_array_and_a_label_list_as_the_output_are_refused(run, photos, tmp_path):
+    with pytest.raises(UsageError, match="1 x 3 x H x W"):
+        degan.Run(run).predict(noise(0, 3, 8, 8))
+    (labels := tmp_path / "labels.csv").write_text("file,label\n0.png,dark\n")
+    assert predict.main([str(run), str(photos), "--out", str(labels)]) == 2
+    assert labels.read_text() == "file,label\n0.png,dark\n"
