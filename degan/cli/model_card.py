@@ -28,6 +28,7 @@ from degan.metrics.intervals import Bounds
 from degan.metrics.paired import LEAST_PATIENTS
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
+from degan.models.standardise import Standardise
 from degan.reports import verdict_text
 from degan.reports.text import many
 from degan.settings import Experiment
