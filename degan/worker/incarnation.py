@@ -151,7 +151,14 @@ class Incarnation:
             setup.finish(None if loop.has_left else step)
             self.console.record("stopped" if loop.has_left else "finished")
             site_report.leave(setup, self.out, step, self.console.warn)
-            (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
+            if loop.is_outdated:
+                fix = "start a new run" + ", or raise run.steps" * (not settings.is_discriminant)
+                self.console.warn(
+                    "warning: the data has changed, but no step was left to train: the models and the verdict remain "
+                    f"those of the earlier data; {fix}"
+                )
+            else:
+                (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
             if settings.run.share_verdict and not loop.has_left:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)

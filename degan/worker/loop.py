@@ -82,6 +82,8 @@ class Loop:
         self._trained_s = 0.0
         # Whether the worker has left the run before its end.
         self.has_left = False
+        # Whether it had finished before its data changed, so that nothing is trained on today's data.
+        self.is_outdated = False
 
     def run(self, may_be_late: bool = False) -> int:
         """Train; returns the last step.
@@ -95,6 +97,8 @@ class Loop:
         """
         steps, newest = self._settings.run.steps, max(self._resume_from, default=0)
         has_finished = newest >= steps or choice.of_checkpoint(self._newest_values()).ended is not None
+        trained_on = self._newest_values().get("data_digest")
+        self.is_outdated = has_finished and trained_on not in (None, self._setup.found.digest)
         if self._mode.bus is not None and self._mode.ends_alike:
             if has_finished and attendance.is_kept(self._settings):
                 return self._offer_result(self._mode.bus, newest)
@@ -102,6 +106,7 @@ class Loop:
                 return last
 
         step = self._begin()
+        self.is_outdated &= step == newest
         try:
             with self._monitor.tracking(step):
                 step = self._train(step)
@@ -199,7 +204,8 @@ class Loop:
             monitor.show(step)
         # The log names the symptoms of the last evaluation too.
         monitor.note_step(step, {}, mode.company())
-        self._save(step)
+        if not self.is_outdated:
+            self._save(step)
         self._best.end()
         self._hand_over.give_best(step)
         self._log(f"finished after {step} steps and {self._trained_s:.1f} s")

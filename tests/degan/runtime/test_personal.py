@@ -6,6 +6,7 @@ of 50, and the first site alone reaches 1 to 10.
 
 from __future__ import annotations
 
+import itertools
 import json
 
 import msgspec
@@ -34,6 +35,7 @@ from launch.hosts import export
 from tests.degan.reports.reading import text_of
 from tests.degan.test_evidence import FEDERATED, SGD, Level, cases, closeness, rising, squared
 from tests.golden.__main__ import FOLDERS
+from tests.support.pictures import save
 
 
 @pytest.fixture(autouse=True)
@@ -211,3 +213,23 @@ def test_the_joint_model_of_a_cellular_run_is_its_mixture(tmp_path):
 def test_a_model_that_a_run_lacks_is_refused_with_the_reason(run, name, word):
     with pytest.raises(degan.UsageError, match=word):
         degan.load(FOLDERS / run, name=name)
+
+
+def test_a_finished_run_is_not_judged_on_data_that_it_has_not_trained_on(tmp_path):
+    def add(numbers):
+        for site, label, number in itertools.product("ab", (0, 1), numbers):
+            pixels = np.random.default_rng([ord(site), label, number]).integers(0, 256, (8, 8), dtype=np.uint8)
+            save(tmp_path / site / str(label) / f"{number}.png", pixels)
+
+    def train(resume):
+        data = {"name": "folder", "root": [str(tmp_path / site) for site in "ab"], "split": {"kind": "own"}}
+        settings = {"peers": 2, "data": data, "classifier": {"name": "logistic", "image_size": 8}, "mode": FEDERATED}
+        degan.train(settings | {"run": {"steps": 1}}, out=tmp_path / "run", processes=False, resume=resume)
+        files = "verdict.json", "checkpoints/000001/manifest.json", "alone/000001/manifest.json"
+        return [(tmp_path / "run/w0" / name).read_bytes() for name in files]
+
+    add(range(10))
+    before = train(resume=False)
+    add(range(10, 20))
+    assert train(resume=True) == before
+    assert "no step was left to train" in (tmp_path / "run/w0/log.txt").read_text()
