@@ -22,6 +22,7 @@ import torch
 import xxhash
 from torch.utils._pytree import tree_leaves, tree_map
 
+from degan import user_code
 from degan.errors import UsageError
 from degan.metrics import directions, measures, paired
 from degan.metrics.custom import LONGEST_NAME
@@ -239,16 +240,34 @@ def _computed(metric: Any, outputs: Any, targets: Any) -> Any:
 
 def _built_in(name: str, outputs: Any, targets: Any) -> Any:
     are_arrays = all(isinstance(one, torch.Tensor | np.ndarray) for one in (outputs, targets))
-    if not are_arrays or outputs.ndim != 2 or outputs.shape[1] < 2 or targets.ndim != 1:
+    if not are_arrays or outputs.ndim > 2 or targets.shape[1:] not in ((), (1,)):
         raise _refusal(f"{name} needs logits (cases, classes) and labels (cases,); for other shapes pass a function")
-    logits, labels = torch.as_tensor(outputs).double(), np.asarray(targets)
+    given, labels = torch.as_tensor(outputs).reshape(len(outputs), -1), np.asarray(targets).reshape(-1)
+    if not given.is_floating_point():
+        raise _refusal(f"{name} needs logits, and the outputs are {given.dtype}; pass the model's outputs, not classes")
+    logits = given.double()
+    _warn_of_odd(name, logits)
+    if logits.shape[1] == 1:  # The logit of class 1, as for a binary cross entropy.
+        logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
     if labels.dtype.kind not in "buif" or not np.isin(labels, np.arange(logits.shape[1])).all():
         raise _refusal(f"{name} needs labels from 0 to {logits.shape[1] - 1}, one for each column of the outputs")
 
     answers = answers_of(logits, labels.astype(np.int64))
     if name == "accuracy":
         return answers.is_right
-    return -answers.scores[np.arange(len(labels)), answers.labels] if name == "loss" else measures.auroc(answers)
+    if name == "auroc":
+        return measures.auroc(answers)
+    # NaN would leave the case out, and so improve the mean.
+    return np.nan_to_num(-answers.scores[np.arange(len(labels)), answers.labels], nan=math.inf, posinf=math.inf)
+
+
+def _warn_of_odd(name: str, logits: torch.Tensor) -> None:
+    if logits.isnan().any():
+        user_code.warn("degan.score: some outputs are NaN; these cases count as wrong, with an infinite loss")
+    is_binary, is_bounded = logits.shape[1] == 1, bool(((logits >= 0) & (logits <= 1)).all())
+    is_affected = name == "loss" or is_binary and name == "accuracy"
+    if is_affected and is_bounded and (is_binary or bool(((logits.sum(dim=1) - 1).abs() < 1e-3).all())):
+        user_code.warn(f"degan.score: {name} takes logits, and the outputs may be probabilities; if so, it is wrong")
 
 
 def _measured(function: _Function, rows: Any, count: int) -> dict[str, PerCase | WholeSet]:

@@ -37,6 +37,7 @@ EVENTS = "events.jsonl"
 EventName = Literal["started", "finished", "stopped", "failed", "lost"]
 # What a worker does instead of training steps.
 Activity = Literal["evaluation", "baseline"]
+WARNED = "! "
 Kind = Literal["stage", "progress", "event", "warning", "error"]
 LEVELS: dict[Kind, int] = {
     "stage": logging.INFO,
@@ -95,6 +96,14 @@ class JsonLines(logging.Formatter):
         now = datetime.datetime.now().astimezone().isoformat(timespec="milliseconds")
         line = {"time": now, "kind": record.levelname, "worker": self.worker, "text": record.getMessage()}
         return json.dumps(for_json(line | getattr(record, "fields", {})))
+
+
+class Piped(logging.Formatter):
+    """For lines that a launcher reads from a process: each line of a warning begins with `WARNED`."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        lines = record.getMessage().split("\n")
+        return "\n".join(WARNED + line if record.levelno >= logging.WARNING else line for line in lines)
 
 
 class Screen(logging.Handler):

@@ -32,7 +32,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build
 from degan.training.device import make_current, pick_device
 from degan.utils import backend_flags, console
-from degan.utils.logs import Log, Screen
+from degan.utils.logs import Log, Piped, Screen
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
 from degan.worker.rehearse import rehearse
@@ -77,7 +77,9 @@ def prepare(
         UsageError: the data is missing, one of the workers could not train with it, or the memory is too small.
     """
     # The launcher shows standard output as it comes.
-    log = Log(Screen(sys.stdout))
+    screen = Screen(sys.stdout)
+    screen.setFormatter(Piped())
+    log = Log(screen)
     with log.taking_over():
         settings = degan.settings.load(file, code=code).of_run(Path(file).parent)
         log.show("preparing the data and the metrics")
@@ -142,6 +144,11 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
     for worker in range(len(settings.data.site_roots) or 1):
         sites.append(data := read(settings.at_site(worker)))
         log.show("\n".join([*data.found.lines(), *held_out.check(settings, data.found)]))
+    if len({str(sorted(site.found.scales.items())) for site in sites if site.found.scales}) > 1:
+        log.warn(
+            "data: warning: the sites scale their images by different ranges, and a model records only that of its "
+            "worker; declare data.window for one range, or predict with each site's own --worker"
+        )
     if held_out.has_one_shard(settings):
         log.show(f"data: warning: {held_out.ONE_SHARD}")
     capacity.check(settings, settings.workers, check_fit(settings, data.source))

@@ -13,7 +13,7 @@ from degan.errors import UsageError
 from degan.settings import script
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.folder import ENVIRONMENT
-from degan.utils.logs import EVENTS, LOG, Log, undated
+from degan.utils.logs import EVENTS, LOG, WARNED, Log, undated
 from launch import processes
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import pages
@@ -155,7 +155,7 @@ def _log_new(output: IO[bytes], said: int, log: Log) -> int:
     data = processes.read_output(output, said)
     whole = data[: data.rfind(b"\n") + 1]
     for text in whole.decode("utf-8", "replace").splitlines():
-        log.write("stage", text)
+        log.write("warning" if text.startswith(WARNED) else "stage", text.removeprefix(WARNED))
     return said + len(whole)
 
 

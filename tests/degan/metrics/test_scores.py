@@ -102,3 +102,17 @@ def test_bad_input_is_one_line(arguments, named, word):
     with pytest.raises(UsageError) as caught:
         scores_of(*arguments, **named)
     assert word in str(caught.value) and "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("shape", [(60,), (60, 1)])
+def test_a_single_logit_is_that_of_class_1(shape):
+    logits, labels = LOGITS[:, 2], (LABELS == 2).float()
+    found = scores_of(logits.reshape(shape), labels.reshape(shape), ["auroc", "accuracy", "loss"]).values
+    expected = sklearn.roc_auc_score(labels, logits), sklearn.accuracy_score(labels, logits > 0)
+    assert list(found.values()) == pytest.approx([*expected, sklearn.log_loss(labels, logits.double().sigmoid())])
+
+
+def test_outputs_that_are_nan_or_probabilities_are_named(caplog):
+    assert scores_of(LOGITS.index_fill(0, torch.arange(20), torch.nan), LABELS, "loss").values["loss"] == np.inf
+    scores_of(LOGITS.softmax(1), LABELS, "loss")
+    assert "NaN" in caplog.text and "probabilities" in caplog.text
