@@ -32,6 +32,7 @@ from degan.models.standardise import Standardise
 from degan.reports import verdict_text
 from degan.reports.text import many
 from degan.settings import Experiment
+from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.rebuilding import settings_of
@@ -122,6 +123,8 @@ def _training(settings: Experiment, training: Training, run: Path, chosen: str) 
     study = sites.read(run)
     if settings.is_discriminant:
         yield "It is a linear discriminant on frozen pretrained ResNet-18 features, computed from sums of the data."
+    elif isinstance(settings.classifier, Pretrained):
+        yield "It is a pretrained ResNet-18, fine-tuned from a linear discriminant on its features."
     if training.is_alone:
         unseen = f" It has seen no {_escaped(few(training.unseen))}." * bool(training.unseen)
         yield f"Trained by 1 site, alone.{unseen}"

@@ -250,7 +250,7 @@ def _built_in(name: str, outputs: Any, targets: Any) -> Any:
     if logits.shape[1] == 1:  # The logit of class 1, as for a binary cross entropy.
         logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
     if labels.dtype.kind not in "buif" or not np.isin(labels, np.arange(logits.shape[1])).all():
-        raise _refusal(f"{name} needs labels from 0 to {logits.shape[1] - 1}, one for each column of the outputs")
+        raise _refusal(f"{name} needs labels from 0 to {logits.shape[1] - 1} for logits of this shape")
 
     answers = answers_of(logits, labels.astype(np.int64))
     if name == "accuracy":

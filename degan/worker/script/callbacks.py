@@ -129,11 +129,17 @@ class _Lightning:
         raise self._passes.refuse('it cannot be copied to another process; use strategy="ddp"')
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if (loop := rounds.current()) is not None:
+            loop.evidence.is_validating = stage == "validate"
         kinds = {kind.__name__ for kind in type(trainer.strategy).__mro__}
         if sharded := kinds & {"FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"}:
             raise self._passes.refuse(f'{min(sharded)} shards the model; use strategy="ddp"')
         if getattr(trainer.strategy, "_start_method", "popen") != "popen":
             raise self._passes.refuse('this strategy trains in other processes only; use strategy="ddp"')
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if (loop := rounds.current()) is not None:
+            loop.evidence.is_validating = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         passes, epoch_loop = self._passes, trainer.fit_loop.epoch_loop

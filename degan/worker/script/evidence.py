@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Mapping
 from typing import TypeAlias
 
@@ -20,6 +21,10 @@ NOT_FINAL = (
     "the script has changed the model between its loop and degan.score, so that is no test of the final model; score "
     "before you load other weights"
 )
+OF_COPY = (
+    "after its loop the script has run a copy of the model with other weights, such as its best one, so that is no "
+    "test of the final model; score the model that you gave to degan.rounds"
+)
 
 
 def digest_of(tensors: Tensors) -> Digest:
@@ -27,6 +32,43 @@ def digest_of(tensors: Tensors) -> Digest:
     for name in sorted(tensors):
         digest.update(tensors[name].detach().cpu().to_dense().contiguous().reshape(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest()
+
+
+class _LastRun:
+    """Notes which networks run, to tell the user's model from a copy.
+
+    The hook is global, because one on the model would be copied and saved with it.
+    """
+
+    def __init__(self, networks: Mapping[str, nn.Module]):
+        self._networks = networks
+        kinds = {type(network) for network in networks.values()}
+        ran = self._ran = dict[int, weakref.ref[nn.Module]]()
+
+        def note(module: nn.Module, arguments: object) -> None:
+            if not torch.compiler.is_compiling() and type(module) in kinds:
+                ran.pop(id(module), None)
+                ran[id(module)] = weakref.ref(module)
+
+        weakref.finalize(self, nn.modules.module.register_module_forward_pre_hook(note).remove)
+
+    def is_of_copy(self) -> bool:
+        """Whether the last network to run with the layers of one of ours has other weights; forgets what has run."""
+        ran = [module for one in reversed(self._ran.values()) if (module := one()) is not None]
+        self._ran.clear()
+        for network in self._networks.values():
+            ours = tensors_of({"": network})
+            shapes = {name: one.shape for name, one in ours.items()}
+            alike = (tensors_of({"": module}) for module in ran if type(module) is type(network))
+            last = next((one for one in alike if {name: t.shape for name, t in one.items()} == shapes), ours)
+            if not self._is_sibling(last) and digest_of(last) != digest_of(ours):
+                return True
+        return False
+
+    def _is_sibling(self, tensors: Tensors) -> bool:
+        """Whether these are the tensors of one of our networks, of which several may have the same layers."""
+        ours = {id(one) for one in tensors_of(self._networks).values()}
+        return all(id(one) in ours for one in tensors.values())
 
 
 class Evidence:
@@ -37,13 +79,15 @@ class Evidence:
         is_closed: whether the script has left its loop.
         test: of the final model; None while there is none.
         why_no_test: for the user.
+        is_validating: whether a Trainer validates now, so that a score is no test even after the loop.
     """
 
     def __init__(self, networks: Mapping[str, nn.Module]):
         self._networks = networks
         tensors = tensors_of(networks).items()
         self.names = [name for name, one in tensors if one.requires_grad or not isinstance(one, nn.Parameter)]
-        self.is_closed = False
+        self.is_closed = self.is_validating = False
+        self._last_run: _LastRun | None = None
         self.test: Scores | None = None
         self.why_no_test = NO_TEST
         self._final: Digest | None = None
@@ -59,6 +103,7 @@ class Evidence:
         if not self.is_closed:
             self.is_closed = True
             self._final = digest_of(self.tensors()) if is_final else None
+            self._last_run = _LastRun(self._networks) if is_final else None
 
     def next_pass(self) -> None:
         self._newest = None
@@ -66,6 +111,9 @@ class Evidence:
     def add(self, scores: Scores) -> Digest:
         """Note the scores of the present weights; returns their digest. Raises UsageError: these were scored before."""
         digest = digest_of(self.tensors())
+        if self._last_run is not None and self._last_run.is_of_copy():
+            self.why_no_test = OF_COPY
+            return digest
         if self._newest == (digest, self.is_closed):
             raise UsageError(
                 "degan.score is called twice for the same model; pass all cases and metrics in one call, with the "

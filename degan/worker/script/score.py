@@ -42,6 +42,9 @@ def score(
         UsageError: an argument cannot be used, or the same model is scored twice.
     """
     scores = scores_of(outputs, targets, metrics, patients, better)
-    if (loop := rounds.current()) is not None:
+    loop = rounds.current()
+    if loop is not None and not (loop.evidence.is_closed and loop.evidence.is_validating):
         loop.take(scores)
+    elif loop is not None and loop.site is not None:
+        loop.site.record(scores.metrics(is_test=False))
     return scores.values

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import msgspec
 import pytest
 import torch
@@ -100,3 +102,21 @@ def test_only_the_final_model_is_tested_and_only_once():
     model.bias.data.copy_(final)
     degan.score(values)
     assert loop.evidence.test.values == {"dice": 0.75}
+
+
+def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():
+    model = torch.nn.Sequential(torch.nn.Sequential(torch.nn.Linear(1, 1)))
+    loop, inputs = degan.rounds(model, samples=1, rounds=2), torch.ones(2, 1)
+    for _ in loop:
+        best = copy.deepcopy(model)
+        model[0][0].bias.data += 1
+
+    degan.score({"dice": best(inputs)[:, 0]})
+    assert (loop.evidence.test, loop.evidence.why_no_test) == (None, evidence.OF_COPY)
+    loop.evidence.is_validating = True
+    degan.score({"dice": model(inputs)[:, 0]})
+    assert loop.evidence.test is None
+
+    loop.evidence.is_validating = False
+    degan.score({"dice": copy.deepcopy(model).eval()(inputs)[:, 0]})
+    assert loop.evidence.test.values == {"dice": pytest.approx(model(inputs).mean().item())}
