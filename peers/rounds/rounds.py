@@ -243,15 +243,10 @@ class Rounds:
     # --- gathering ----------------------------------------------------------------------------
 
     def gather(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
-        """`collect` the answers of a round, and `close_round`."""
-        answers = self.collect(awaited, add)
-        self.close_round(awaited.kind, awaited.round, answers.values())
-        return answers
-
-    def collect(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
         """Wait until all senders that still live have answered, the deadline has come, or another worker leads.
 
-        The first answer of a sender counts. An answer of another term than ours does not.
+        The first answer of a sender counts. An answer of another term than ours does not. A round may have several
+        gathers; `close_round` comes after the last.
 
         Args:
             add: called with each answer, while the others are still on their way.

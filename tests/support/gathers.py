@@ -7,4 +7,6 @@ from peers.rounds.rounds import Awaited
 
 def gather(rounds, round, senders, timeout_s, add=lambda answer: None, **more):
     """The answers of a round by sender, in worker order; `more` has further fields of `Awaited`."""
-    return dict(sorted(rounds.gather(Awaited("result", round, senders, timeout_s, **more), add).items()))
+    answers = rounds.gather(Awaited("result", round, senders, timeout_s, **more), add)
+    rounds.close_round("result", round, answers.values())
+    return dict(sorted(answers.items()))

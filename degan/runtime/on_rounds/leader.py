@@ -143,9 +143,9 @@ class Leader:
         aggregator, awaited = self._aggregation.begin(self._shared.model, len(round.cohort)), self._awaited(round)
         if own is not None:
             aggregator.add(Received("result", self._me, "", round.step, values=own))
-        answered = self._rounds.collect(awaited, aggregator.add)
+        answered = self._rounds.gather(awaited, aggregator.add)
         while (returned := self._await_return(awaited, answered)) is not None:
-            answered |= self._rounds.collect(returned, aggregator.add)
+            answered |= self._rounds.gather(returned, aggregator.add)
         self._rounds.close_round(awaited.kind, awaited.round, answered.values())
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
         return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)

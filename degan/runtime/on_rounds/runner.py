@@ -108,7 +108,8 @@ class RoundsRunner(PeerRunner[Rounds]):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode, found = in_rounds(settings.mode), found or rehearse(settings, learner)
-        peer_info = {name: fact for name, fact in context.peer_info.items() if outgoing.is_sent(settings, name)}
+        sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
+        peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
         keyring = None
         if settings.privacy.has_secure_sum:
             run = None if context.home is None else context.home.parent

@@ -109,7 +109,7 @@ class SecureLeader(Leader):
 
         awaited = self._of(attempt, MASKED, round.step, cohort, awaited.timeout_s)
         awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._patience_s)
-        answered = self._rounds.collect(awaited, aggregator.add)
+        answered = self._rounds.gather(awaited, aggregator.add)
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes(MASKED))
         return aggregator, answered
 
@@ -119,7 +119,7 @@ class SecureLeader(Leader):
         if self._me in cohort:
             aggregator.add(Received(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
         awaited = self._of(attempt, SEED, step, cohort, self._patience_s)
-        seeds = self._rounds.collect(awaited, aggregator.add)
+        seeds = self._rounds.gather(awaited, aggregator.add)
         self._rounds.messages.take(SEED, step)
         if missing := [str(worker) for worker in awaited.senders if worker not in seeds]:
             self._log(f"round {step}: the seed of worker {', '.join(missing)} is missing, so the sum stays closed")
