@@ -33,6 +33,7 @@ from degan.reports import verdict_text
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
+from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.rebuilding import settings_of
@@ -121,6 +122,8 @@ def _training(settings: Experiment, training: Training, run: Path, chosen: str) 
     yield f"This is {training}; the network is `{network}`.{chosen}"
 
     study = sites.read(run)
+    if isinstance(settings.mode, Cellular) and (training.model in ("joint", "mixture") or study is not None):
+        yield "It is a mixture of such generators; each sample comes from one of them."
     if settings.is_discriminant:
         yield "It is a linear discriminant on frozen pretrained ResNet-18 features, computed from sums of the data."
     elif isinstance(settings.classifier, Pretrained):

@@ -37,6 +37,8 @@ def uses(verdicts: Verdicts) -> Iterator[Use]:
     for name, verdict in _personal(verdicts).items():
         if (personal := verdict.personal) is not None and personal.gain is not None:
             yield Use(f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE)
+            if personal.of_joint is not None and personal.chosen != "joint":
+                yield Use(f"{name}, its own data", "joint", personal.of_joint)
         if verdict.unseen is not None:
             yield Use(f"{name}, unseen classes", "joint", verdict.unseen)
         if verdict.elsewhere is not None:
@@ -76,6 +78,8 @@ def notes(verdicts: Verdicts) -> list[str]:
     lines = [f"The personal model of {listed(names)} is the lone one, because {why}." for why, names in reasons.items()]
     if any(not personal.why_not for personal in found.values()):
         lines.insert(0, "A personal model is chosen on validation data; the lone model stays unless another is ahead.")
+    if any(_has_own_mix(verdict) for verdict in verdicts.values()):
+        lines.append("A worker's own data has its own classes in the proportions in which it trains on them.")
     return lines
 
 
@@ -92,6 +96,12 @@ def for_terminal(verdicts: Verdicts) -> str:
 
 def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
     return {name: verdict for name, verdict in verdicts.items() if verdict.personal}
+
+
+def _has_own_mix(verdict: Verdict) -> bool:
+    """Whether the personal model is tested on other samples than the row of the worker's own classes."""
+    gain, of_classes = verdict.personal and verdict.personal.gain, verdict.own or verdict.overall
+    return bool(gain and of_classes and gain.samples != of_classes.samples)
 
 
 def _of_own(choices: list[Personal]) -> str:

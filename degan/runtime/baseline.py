@@ -205,9 +205,11 @@ class Judge:
                 return record
             tested = {name: evaluator.rows(models[name], test, True) for name in {ALONE, personal.JOINT, record.chosen}}
             with evaluator.isolated(*models.values()):
-                gain = comparison.compared(tested[ALONE], tested[record.chosen], self._tick)
+                gains = {name: comparison.compared(tested[ALONE], one, self._tick) for name, one in tested.items()}
         joint = number(comparison.ranking(tested[personal.JOINT])[1].value)
-        return msgspec.structs.replace(record, gain=_if_any(gain), joint=joint)
+        return msgspec.structs.replace(
+            record, gain=_if_any(gains[record.chosen]), joint=joint, of_joint=_if_any(gains[personal.JOINT])
+        )
 
     def _candidates(
         self, models: dict[str, nn.Module], batches: int, valid: Cases, evaluator: TaskEvaluator, device: torch.device

@@ -94,7 +94,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
         validation: each candidate's figure on `cases` validation cases; None where it is undefined.
         why_not: why nothing could be chosen, so that it is the lone model.
         gain: the lone model and this one, on test samples like the worker's own; None without such.
-        joint: the joint model's figure on the same samples.
+        joint, of_joint: the joint model's figure on the same samples, and its comparison with the lone one.
     """
 
     chosen: Annotated[str, msgspec.Meta(max_length=64)]
@@ -103,6 +103,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
     why_not: str = ""
     gain: Comparison | None = None
     joint: Value | None = None
+    of_joint: Comparison | None = None
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,7 +138,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_shared(self) -> Verdict:
         """As it goes to the organiser of a study: without the rows of classes and sites, and the validation figures."""
-        personal = self.personal and msgspec.structs.replace(self.personal, validation={}, cases=0)
+        personal = self.personal and msgspec.structs.replace(self.personal, validation={}, cases=0, of_joint=None)
         return msgspec.structs.replace(self, classes=[], sites=[], personal=personal, elsewhere=None)
 
 

@@ -83,6 +83,7 @@ def test_the_personal_model_is_the_candidate_that_fits_the_validation_data(valid
     assert (found.elsewhere.alone, found.elsewhere.together) == pytest.approx(
         (sign * (45 - lone) ** 2, sign * 25), 1e-4
     )
+    assert found.personal.of_joint.together == found.personal.joint
     page = text_of(run.folder)
     assert f"personal ({chosen})" in page and "On other sites, use the joint model" in page
 
