@@ -72,6 +72,15 @@ class Scores:
         (name, first), (theirs, second) = (next(iter(one.statistics.items())) for one in (self, other))
         return (self.identity, name, type(first)) == (other.identity, theirs, type(second))
 
+    def repeats(self, other: Scores) -> bool:
+        """Whether these are the same cases with the same results, for each case where there is one."""
+        first, second = (next(iter(one.statistics.values())) for one in (self, other))
+        if not self.is_like(other):
+            return False
+        if isinstance(first, PerCase) and isinstance(second, PerCase):
+            return bool(np.allclose(np.sort(first.values), np.sort(second.values), atol=0, equal_nan=True))
+        return math.isclose(first.value, second.value, rel_tol=1e-6)
+
     @property
     def values(self) -> dict[str, float]:
         """By the user's names."""

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.storage.runs import choice
+from degan.storage.runs import choice, events
 from degan.storage.runs.events import Activities
 from degan.storage.runs.feed import Feed
 from degan.storage.runs.folder import METRICS
@@ -103,6 +103,10 @@ class Board:
         for worker, row, activity in zip(self._workers, self.rows, self._activities, strict=True):
             row.record = self.records.workers[worker.number]
             row.state = worker.state(seen=worker.stats.beginnings > 0)
+            # A worker that has stopped early ends without an error too.
+            end = events.end_of_worker(worker.stats.path.parent) if row.state == "finished" else None
+            if end is not None and end.name == "stopped":
+                row.state = "stopped"
             if row.state == "finished" and row.settings is not None and row.settings.run.patience:
                 record = choice.read(worker.stats.path.parent)
                 row.ended = record.choice.ended if record else None

@@ -33,6 +33,7 @@ UNKNOWN = "-"
 # The characters of a line that every terminal shows whole.
 WIDTH = 80
 COLOURS = {"starting": "yellow", "training": "cyan", "finished": "green", "alone": "magenta", "died": "bold red"}
+COLOURS |= {"stopped": "yellow"}
 # The characters of a stage that a table has room for.
 STAGE_WIDTH = 48
 # A longer title takes two lines, so that it pushes no other column out.

@@ -125,6 +125,7 @@ class ScriptSetup(Setup):
 
         more = {
             "passes": self.script.passes,
+            "code": user_code.facts(),
             "kept": [len(self.script.kept), len(self.script.kept[0])],
             "data_digest": DATA_DIGEST,
             "mode": mode_values,
@@ -145,6 +146,8 @@ class ScriptSetup(Setup):
             learner.load_tensors(checkpoint.model)
         except UsageError as error:
             raise UsageError(f"the checkpoint of step {checkpoint.step} does not fit: {error}") from None
+        if values.get("code", user_code.facts()) != user_code.facts():
+            user_code.warn(f"the script has changed since the checkpoint of step {checkpoint.step}, and continues it")
         learner.load({name: one.numpy() for name, one in below(EXACT, checkpoint.optimiser).items()}, {})
 
         parts: dict[tuple[int, int], dict[str, torch.Tensor]] = defaultdict(dict)

@@ -45,6 +45,9 @@ from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIG
 
 POLL_S = 0.1
 OTHER_CASES = "the script has tested other cases, or in another order, when it ran alone; fix them, or give patients="
+SAME_CASES = (
+    "the script tests on its validation cases, on which the lone model is chosen; score other cases after the loop"
+)
 
 
 class _StoppedError(Exception):
@@ -104,6 +107,9 @@ def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) 
         again = _Again(site, step, Path(folder), together, tick)
         alone = again.run("alone", step)
         done = again.progress()
+        # Where the last pass was the best one, the choice has given the lone model no advantage.
+        if done.is_tested_on_validation and (site.settings.run.personal or done.best_at != done.passes):
+            return Verdict(step=step, why_not=SAME_CASES)
         found = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
         chosen = again.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
     if isinstance(found, str):
@@ -142,7 +148,9 @@ class _Again:
         rows = alone.rows
         gain = comparison.compared(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
         value = number(comparison.ranking(self._together.rows)[1].value)
-        return msgspec.structs.replace(chosen, gain=None if isinstance(gain, str) else gain, joint=value)
+        of_joint = comparison.compared(rows, self._together.rows, self._tick)
+        found = [None if isinstance(one, str) else one for one in (gain, of_joint)]
+        return msgspec.structs.replace(chosen, gain=found[0], joint=value, of_joint=found[1])
 
     def run(self, name: Name, passes: int) -> Scores | str:
         """The test of the run's model, or why there is none; `passes` is its expected length."""

@@ -66,11 +66,13 @@ class Progress(msgspec.Struct):
     Attributes:
         validated_at: the index of the newest pass with a validation.
         best_at: the number of the pass with the best one.
+        is_tested_on_validation: whether the test has repeated the validation that the model was chosen on.
     """
 
     passes: int = 0
     validated_at: int | None = None
     best_at: int | None = None
+    is_tested_on_validation: bool = False
 
 
 def tuning_passes(passes: int) -> int:
@@ -127,6 +129,7 @@ class RoundsWithoutPeers(Rounds):
         self._candidates: dict[str, _Candidate] = {}
         self._tried: set[str] = set()
         self._hook: Any = None
+        self._chosen_on: Scores | None = None
         if self._plan.name != ALONE:
             self._begin_with_joint()
 
@@ -189,6 +192,7 @@ class RoundsWithoutPeers(Rounds):
     def _settle(self) -> None:
         """Give the model the weights that count, and save them."""
         chosen = self._best.result(self.evidence.tensors()) if self._plan.name == ALONE else self._choose()
+        self._chosen_on = chosen.validation
         if self.is_finished:
             self._share(chosen.weights)
         else:
@@ -215,6 +219,8 @@ class RoundsWithoutPeers(Rounds):
         if self.rank:
             return
         if self.evidence.test is not None:
+            self._progress.is_tested_on_validation = self._chosen_on is not None and scores.repeats(self._chosen_on)
+            self._write(PROGRESS, self._progress)
             stored.write(self._folder / f"{self._plan.name}{TEST}", self.evidence.test)
             # What follows, such as an upload of the model, belongs to the first run.
             raise StopScript(0)

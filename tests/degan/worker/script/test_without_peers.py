@@ -15,7 +15,7 @@ from degan.metrics import scores
 from degan.storage.runs.verdict import Personal
 from degan.worker.script import environment, evidence, rounds
 from degan.worker.script.site import StopScript
-from degan.worker.script.without_peers import CHOICE, PLAN, Plan
+from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, Plan, Progress
 
 KEY, CASES = "classifier.weight", 20
 
@@ -26,7 +26,7 @@ def no_loop():
     rounds.forget()
 
 
-def script(is_at_top=False, ideal=3.0, step=1.0, every=1):
+def script(is_at_top=False, ideal=3.0, step=1.0, every=1, test_offset=100.0):
     """One weight that each pass raises by a step; its error is its distance from the ideal."""
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
@@ -42,7 +42,7 @@ def script(is_at_top=False, ideal=3.0, step=1.0, every=1):
         optimiser.step()
         if not is_at_top and epoch % every == every - 1:
             score()
-    score(offset=100.0)
+    score(offset=test_offset)
 
 
 @pytest.fixture
@@ -120,3 +120,11 @@ def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():
     loop.evidence.is_validating = False
     degan.score({"dice": copy.deepcopy(model).eval()(inputs)[:, 0]})
     assert loop.evidence.test.values == {"dice": pytest.approx(model(inputs).mean().item())}
+
+
+@pytest.mark.parametrize("offset", [0.0, 100.0])
+def test_a_test_on_the_validation_cases_is_noticed(again, offset, tmp_path):
+    again(Plan("alone", 6, 5), test_offset=offset)
+    assert msgspec.json.decode((tmp_path / PROGRESS).read_bytes(), type=Progress).is_tested_on_validation == (
+        not offset
+    )
