@@ -78,7 +78,7 @@ class Scores:
         if not self.is_like(other):
             return False
         if isinstance(first, PerCase) and isinstance(second, PerCase):
-            return bool(np.allclose(np.sort(first.values), np.sort(second.values), atol=0, equal_nan=True))
+            return bool(np.allclose(first.values, second.values, atol=0, equal_nan=True))
         return math.isclose(first.value, second.value, rel_tol=1e-6)
 
     @property

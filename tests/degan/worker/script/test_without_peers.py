@@ -124,7 +124,7 @@ def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():
 
 @pytest.mark.parametrize("offset", [0.0, 100.0])
 def test_a_test_on_the_validation_cases_is_noticed(again, offset, tmp_path):
-    again(Plan("alone", 6, 5), test_offset=offset)
+    again("alone", test_offset=offset)
     assert msgspec.json.decode((tmp_path / PROGRESS).read_bytes(), type=Progress).is_tested_on_validation == (
         not offset
     )
