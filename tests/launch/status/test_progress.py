@@ -418,3 +418,12 @@ def test_a_live_table_of_many_workers_fits_a_small_terminal(monkeypatch):
     assert progress.strip().endswith("50%  step 100,000 of 200,000  11 h 7 min so far, about 11 h 7 min left")
     assert [line.split()[0] for line in lines[2:]] == ["w3", *(f"w{worker}" for worker in range(14, 32))]
     assert last == "and 13 more workers"
+
+
+def test_a_worker_that_has_stopped_early_is_not_shown_as_finished(run):
+    for worker, end in zip(run.workers, ("stopped", "finished"), strict=True):
+        worker.state = lambda seen: "finished"
+        worker.write(step=6)
+        (worker.folder / "events.jsonl").write_text(json.dumps({"event": end, "time_s": 1.0}) + "\n")
+    run.board.update()
+    assert [row.state for row in run.board.rows] == ["stopped", "finished"]
