@@ -215,6 +215,8 @@ class _HuggingFace:
         kept = [optimiser, parts["lr_scheduler"], _GlobalStep(state), *([] if scaler is None else [scaler])]
         passes.start(parts["model"], loader, kept, state.num_train_epochs, state.max_steps)
         passes.resume_at(state.global_step)
+        # `evaluate()` calls the same `compute_metrics` as `predict()`.
+        passes.loop.evidence.may_repeat = True
         if passes.steps is None and hasattr(loader, "set_epoch"):
             # The Trainer counts from 0 after a resume, and would repeat the order of its first epochs.
             set_epoch: Callable[[int], None] = loader.set_epoch

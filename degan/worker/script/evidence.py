@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Mapping
 from typing import TypeAlias
@@ -16,7 +17,7 @@ from degan.training.script_tensors import Tensors, tensors_of
 
 Digest: TypeAlias = str
 
-NO_TEST = "the script has not tested the final model; call degan.score after its loop"
+NO_TEST = "the script has not tested the final model; after its loop, call degan.score with the test cases"
 NOT_FINAL = (
     "the script has changed the model between its loop and degan.score, so that is no test of the final model; score "
     "before you load other weights"
@@ -50,6 +51,7 @@ class _LastRun:
                 ran.pop(id(module), None)
                 ran[id(module)] = weakref.ref(module)
 
+        warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
         weakref.finalize(self, nn.modules.module.register_module_forward_pre_hook(note).remove)
 
     def is_of_copy(self) -> bool:
@@ -80,13 +82,17 @@ class Evidence:
         test: of the final model; None while there is none.
         why_no_test: for the user.
         is_validating: whether a Trainer validates now, so that a score is no test even after the loop.
+        may_repeat: whether the Trainer does not tell that, so that a score which repeats `validation` is one too.
+        has_repeated: whether that has happened.
+        validation: the newest one.
     """
 
     def __init__(self, networks: Mapping[str, nn.Module]):
         self._networks = networks
         tensors = tensors_of(networks).items()
         self.names = [name for name, one in tensors if one.requires_grad or not isinstance(one, nn.Parameter)]
-        self.is_closed = self.is_validating = False
+        self.is_closed = self.is_validating = self.may_repeat = self.has_repeated = False
+        self.validation: Scores | None = None
         self._last_run: _LastRun | None = None
         self.test: Scores | None = None
         self.why_no_test = NO_TEST
@@ -108,6 +114,13 @@ class Evidence:
     def next_pass(self) -> None:
         self._newest = None
 
+    def is_late_validation(self, scores: Scores) -> bool:
+        """Whether these scores come after the loop, and are no test because a Trainer has validated again."""
+        if self.is_closed and self.may_repeat and self.validation is not None and scores.repeats(self.validation):
+            self.has_repeated = True
+            return True
+        return self.is_closed and self.is_validating
+
     def add(self, scores: Scores) -> Digest:
         """Note the scores of the present weights; returns their digest. Raises UsageError: these were scored before."""
         digest = digest_of(self.tensors())
@@ -121,6 +134,8 @@ class Evidence:
             )
         self._newest = (digest, self.is_closed)
 
+        if not self.is_closed:
+            self.validation = scores
         if self.is_closed and digest == self._final:
             self.test = scores
         elif self.is_closed:

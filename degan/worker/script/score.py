@@ -43,7 +43,7 @@ def score(
     """
     scores = scores_of(outputs, targets, metrics, patients, better)
     loop = rounds.current()
-    if loop is not None and not (loop.evidence.is_closed and loop.evidence.is_validating):
+    if loop is not None and not loop.evidence.is_late_validation(scores):
         loop.take(scores)
     elif loop is not None and loop.site is not None:
         loop.site.record(scores.metrics(is_test=False))

@@ -104,7 +104,7 @@ def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) 
     if torch.cuda.is_initialized():
         torch.cuda.empty_cache()
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
-        again = _Again(site, step, Path(folder), together, tick)
+        again = _Again(site, step, Path(folder), together, evidence.has_repeated, tick)
         alone = again.run("alone", step)
         done = again.progress()
         # Where the last pass was the best one, the choice has given the lone model no advantage.
@@ -123,9 +123,13 @@ class _Again:
     Args:
         folder: through which it talks with these runs.
         together: the test of the final model.
+        has_repeated: as of `Plan`.
     """
 
-    def __init__(self, site: Site, step: int, folder: Path, together: Scores, tick: Callable[[], None]):
+    def __init__(
+        self, site: Site, step: int, folder: Path, together: Scores, has_repeated: bool, tick: Callable[[], None]
+    ):
+        self._has_repeated = has_repeated
         self._site, self._step, self._folder, self._together, self._tick = site, step, folder, together, tick
         self._home = site.home / WITHOUT_PEERS
         self._final = Checkpoints(site.home / "checkpoints", keep=1).path(step) / MODEL
@@ -155,7 +159,7 @@ class _Again:
     def run(self, name: Name, passes: int) -> Scores | str:
         """The test of the run's model, or why there is none; `passes` is its expected length."""
         site, work, output = self._site, self._home / name / "files", self._home / f"{name}.txt"
-        plan = Plan(name, self._step, site.learner.samples, self.progress().validated_at or 0)
+        plan = Plan(name, self._step, site.learner.samples, self.progress().validated_at or 0, self._has_repeated)
         (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
         (self._folder / PROGRESS).unlink(missing_ok=True)
         purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")

@@ -52,12 +52,14 @@ class Plan(msgspec.Struct):
     Attributes:
         passes, samples: of the first run.
         validated_at: the index of a pass in which the script validates.
+        has_repeated: whether the first run has repeated its validation after the loop.
     """
 
     name: Name
     passes: int
     samples: int
     validated_at: int = 0
+    has_repeated: bool = False
 
 
 class Progress(msgspec.Struct):
@@ -192,7 +194,8 @@ class RoundsWithoutPeers(Rounds):
     def _settle(self) -> None:
         """Give the model the weights that count, and save them."""
         chosen = self._best.result(self.evidence.tensors()) if self._plan.name == ALONE else self._choose()
-        self._chosen_on = chosen.validation
+        self._chosen_on = self.evidence.validation = chosen.validation
+        self.evidence.may_repeat = self._plan.has_repeated
         if self.is_finished:
             self._share(chosen.weights)
         else:

@@ -128,3 +128,14 @@ def test_a_test_on_the_validation_cases_is_noticed(again, offset, tmp_path):
     assert msgspec.json.decode((tmp_path / PROGRESS).read_bytes(), type=Progress).is_tested_on_validation == (
         not offset
     )
+
+
+def test_a_validation_that_a_trainer_repeats_leaves_room_for_the_test():
+    loop = degan.rounds(torch.nn.Linear(1, 1), samples=1, rounds=1)
+    loop.evidence.may_repeat = True
+    for _ in loop:
+        degan.score({"dice": [0.5, 1.0]})
+    degan.score({"dice": [0.5, 1.0]})
+    assert loop.evidence.test is None and loop.evidence.has_repeated
+    degan.score({"dice": [0.25, 0.75]})
+    assert loop.evidence.test.values == {"dice": 0.5}
