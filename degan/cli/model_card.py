@@ -64,7 +64,11 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training(saved.settings, described.training, run, saved.chosen)
     if saved.settings.has_epsilon:
-        promised = [*training, f"{protection.guarantee(saved.settings)} {protection.NOT_REVIEWED}"]
+        promised = [
+            *training,
+            f"{protection.guarantee(saved.settings)} {protection.assumption(saved.settings)}",
+            protection.NOT_REVIEWED,
+        ]
         return _joined(title, _use(described), promised, ["None, because figures of real data would have no noise."])
     use = list(_use(described))
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):

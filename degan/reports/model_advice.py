@@ -85,7 +85,7 @@ def notes(verdicts: Verdicts) -> list[str]:
 
 def for_terminal(verdicts: Verdicts) -> str:
     """The verdicts, and after them the advice."""
-    table = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
+    table: list[tuple[str, ...]] = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
     for use in uses(dict(list(verdicts.items())[: verdict_text.MOST_WORKERS])):
         each = use.comparison
         difference = (verdict_text.change(each), verdict_text.interval(each), each.outcome)

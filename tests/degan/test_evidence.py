@@ -254,7 +254,7 @@ def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(t
     class Constant(nn.Module):
         """Answers 3 if it has seen a sample of the generator, and else 0."""
 
-        def __init__(self, samples, labels, classes, seed):
+        def __init__(self, samples, labels, classes, seed, device):
             super().__init__()
             is_made = (samples == 0.123).flatten(1).all(dim=1)
             trainings.append((samples[~is_made], labels[~is_made], labels[is_made], seed))

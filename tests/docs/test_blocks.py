@@ -191,7 +191,9 @@ def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
 @pytest.mark.parametrize("page", PAGES)
 def test_no_block_escapes_the_test(page):
     blocks = blocks_of(read(page))
-    assert {block.language for block in blocks} <= {"sh", "python", "yaml", "csv", "text"}
+    # tests/examples/test_own_loop.py compares the differences with the scripts, and runs these.
+    compared = {"diff"} if page == "docs/examples.md" else set()
+    assert {block.language for block in blocks} <= {"sh", "python", "yaml", "csv", "text"} | compared
     prose = FENCED.sub("block", read(page))
     assert "```" not in prose and not re.search(r"\n\n {4,}\S", prose), "a block is indented, or its fence is open"
     for block in blocks:

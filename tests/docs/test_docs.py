@@ -124,7 +124,7 @@ def test_files_that_are_named_exist(pattern):
 
 
 def test_the_page_of_commands_names_every_experiment_that_comes_along():
-    section = text(ROOT / "docs" / "commands.md").partition("\n## Experiments\n")[2]
+    section = text(ROOT / "docs" / "commands.md").partition("\n## Experiments\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.*`) \| .*\|$", section, re.MULTILINE)
     named = {name for row in rows for name in re.findall(r"`(\w[\w-]*)`", row)}
     assert named == {path.stem for path in (ROOT / "config" / "experiments").glob("*.yaml")}

@@ -14,7 +14,7 @@ Without a name, a command takes the worker's newest checkpoint.
 from __future__ import annotations
 
 import argparse
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
@@ -33,8 +33,17 @@ def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> No
     group = parser.add_mutually_exclusive_group()
     text = f"which model: {', '.join(NAMES)} (default: the final one)"
     group.add_argument("--model", choices=NAMES, metavar="NAME", help=text)
-    for name in ("best", "mixture") if has_mixture else ("best",):
-        group.add_argument(f"--{name}", dest="model", action="store_const", const=name, help=f"as --model {name}")
+    group.add_argument("--best", action=_Short, default=False, nargs=0, help="as --model best")
+    if has_mixture:
+        group.add_argument("--mixture", action=_Short, default=False, nargs=0, help="as --model mixture")
+
+
+class _Short(argparse.Action):
+    """A switch that stands for `--model` with its own name."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        setattr(namespace, self.dest, True)
+        namespace.model = self.dest
 
 
 def of_arguments(model: str | None, best: bool = False) -> Name | None:

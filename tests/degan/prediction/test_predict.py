@@ -172,7 +172,8 @@ def test_bad_requests_write_nothing(run, photos, predicted, tmp_path):
     assert ".csv or .npz" in predicted(run, photos, out="out.xlsx").refusal
     assert "generate" in predicted(FOLDERS / "local", photos).refusal
     assert "cuda:9" in predicted(run, photos, "--device", "cuda:9").refusal
-    assert "device" in predicted(run, photos, "--device", "cuda:x").refusal
+    with pytest.raises(SystemExit, match="2"):
+        predicted(run, photos, "--device", "cuda:x")
     assert list(tmp_path.iterdir()) == [tmp_path / "empty"]
     np.savez(file := tmp_path / "data.npz", images=noise(0, 2, 8, 8))
     with pytest.raises(UsageError, match="replace the input"):

@@ -85,7 +85,7 @@ def test_the_personal_model_is_the_candidate_that_fits_the_validation_data(valid
     )
     assert found.personal.of_joint.together == found.personal.joint
     page = text_of(run.folder)
-    assert f"personal ({chosen})" in page and "On other sites, use the joint model" in page
+    assert f"personal ({chosen})" in page and "worker 0, other sites" in page
 
 
 def test_without_validation_data_it_is_the_lone_model(tmp_path):

@@ -68,7 +68,11 @@ CHANGED = {
 
 def both(path: str) -> tuple[config.Experiment, config.Experiment]:
     """Two experiments that differ in one setting."""
-    return config.build(plain(path)), config.build(plain(path, CHANGED[path]))
+    one, two = plain(path), plain(path, CHANGED[path])
+    if path == "data.prefetch_factor":
+        for values in (one, two):
+            values["data"] = {**values["data"], "num_workers": 1}
+    return config.build(one), config.build(two)
 
 
 def differing(one: dict, two: dict) -> set[str]:

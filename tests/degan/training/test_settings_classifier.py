@@ -61,6 +61,8 @@ def test_every_setting_of_a_classifier_has_its_row():
     needed = {path for path in leaves() if path.startswith("classifier") or path == "optimiser.lr"}
     # No step trains this one; see tests/degan/test_private_runs.py.
     needed = {path for path in needed if "[private]" not in path}
+    # This one needs pretrained weights, and has its own tests.
+    needed = {path for path in needed if "[pretrained]" not in path}
     assert needed - {"classifier[own].image_size", "classifier[task].image_size"} == TABLE.keys()
 
 

@@ -34,7 +34,7 @@ from tests.support.workers import experiment
 class Incarnations:
     """Stand-ins for the parts of an incarnation; `ends` has the end of each incarnation, in order."""
 
-    has_left = False
+    has_left = is_outdated = False
     record = None
 
     def __init__(self, patch: pytest.MonkeyPatch, *ends: Any):

@@ -40,6 +40,7 @@ class Asked:
             workers=3,
             resume=False,
             isolated=True,
+            experiment=SimpleNamespace(is_script=False),
             groups=[[0], [1], [2]],
             commands=SimpleNamespace(worker=["worker"]),
             code_words=[],

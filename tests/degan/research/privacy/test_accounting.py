@@ -98,7 +98,8 @@ def networks():
         for kind in set(get_args(kinds[block])) - {type(None)}:
             name = kind.__struct_config__.tag
             for norm in ({"norm": "group"}, {"norm": "batch"}) if kind is Resnet else ({},):
-                if name not in ("matrix_factorisation", "own", "task"):
+                # The last three are refused with noise.
+                if name not in ("matrix_factorisation", "own", "task", "pretrained", "private", "script"):
                     yield block, {"name": name} | norm
 
 
