@@ -183,7 +183,10 @@ def missed(kept: dict[str, Any], now: Surface) -> list[str]:
             lines.append(f"{name}: gone")
             continue
         lines += [f"{name}: {one} is gone" for one in before["gives"] if one not in today["gives"]]
-        lines += [f"{name}: {one} has to be given" for one in today.get("needs", ()) if one not in before["needs"]]
+        # No program of the release calls a method that it did not have.
+        added = tuple(f"{one}(" for one in today["gives"] if one.isidentifier() and one not in before["gives"])
+        needs = [one for one in today.get("needs", ()) if one not in before["needs"] and not one.startswith(added)]
+        lines += [f"{name}: {one} has to be given" for one in needs]
     return lines + [line for path, before in kept["settings"].items() for line in refused(path, before)]
 
 

@@ -29,6 +29,7 @@ PRIVATE = {
     *("peers", "connect_timeout_s", "device", "data.root", "data.download", "bus.on_isolation", "run.log_every"),
     *("init_from", "data.group_by", "data.label_file", "data.label_column", "data.label_map"),
     "data.extra_images",
+    *("data.num_workers", "data.prefetch_factor"),
     *("data.exclude", "data.masks", "data.part_folders", "data.file_column", "data.part_column"),
     "run.log",
     "run.record",
@@ -72,6 +73,8 @@ def both(path: str) -> tuple[config.Experiment, config.Experiment]:
     if path == "data.prefetch_factor":
         for values in (one, two):
             values["data"] = {**values["data"], "num_workers": 1}
+    if path == "run.personal":
+        one, two = (values | {"model": None, "classifier": {"name": "mlp"}} for values in (one, two))
     return config.build(one), config.build(two)
 
 
