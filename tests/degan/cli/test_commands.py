@@ -125,7 +125,7 @@ def test_generate_refuses_in_one_line(run, copy, call, tmp_path):
     (tmp_path / "file").write_text("")
     for words, message in (
         ((tmp_path / "nothing", "--out", out), "is not a run folder (it has no experiment.yaml)"),
-        ((tmp_path / "file", "--out", out), "is not a run folder"),
+        ((tmp_path / "file", "--out", out), "name a run folder, or an export"),
         ((run, "--worker", 7, "--out", out), "no checkpoint of worker 7"),
         ((run, "--worker", -1, "--out", out), "no checkpoint of worker -1"),
         ((run, "--count", 0, "--out", out), "--count 0: expected 1 to"),

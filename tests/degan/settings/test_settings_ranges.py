@@ -373,7 +373,7 @@ TABLE = {
     "model[private].refine_steps": whole(200, 0, 2000),
     "classifier[private].image_size": whole(64, 16, 512),
     "classifier[private].features": Row("timm/resnet18.a1_in1k", ("a/b",), ("resnet18", 1, None)),
-    "script.arguments": Row((), ([], ["--lr", "1"]), ("x", [1], None)),
+    "script.arguments": Row((), (["--lr", "1"], []), ("x", [1], None)),
     "script.ranks": whole(1, 1, 1024),
     "script.sets_steps": Row(False, (True, False), (1, "x", None)),
     "security.folder": Row(None, (None, "x"), (1, True, [])),
