@@ -102,7 +102,9 @@ def plain(path: str, *value: Any, **more: Any) -> dict[str, Any]:
         more: further blocks; those of `SMALLEST` are always there.
     """
     data: dict[str, Any] = SMALLEST | more
-    if path.startswith(OF_CLASSIFIERS):
+    if path == "data.prefetch_factor":
+        data = data | {"data": data["data"] | {"num_workers": 1}}
+    if path.startswith(OF_CLASSIFIERS) or path == "run.personal":
         data = {key: block for key, block in data.items() if key != "model"} | {"classifier": {"name": "mlp"}}
     if path.startswith("mode[one_shot]"):
         data = {key: block for key, block in data.items() if key != "model"} | {"classifier": TEACHER}

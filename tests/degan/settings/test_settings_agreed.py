@@ -70,15 +70,10 @@ CHANGED = {
 def both(path: str) -> tuple[config.Experiment, config.Experiment]:
     """Two experiments that differ in one setting."""
     one, two = plain(path), plain(path, CHANGED[path])
-    if path == "data.prefetch_factor":
-        for values in (one, two):
-            values["data"] = {**values["data"], "num_workers": 1}
     if path == "classifier[pretrained].fine_tune":
         # The defaults of these depend on it.
         explicit = {"mode": {"name": "federated", "fraction": 1, "local_steps": 1}, "run": {"steps": 1}}
         one, two = one | explicit, two | explicit
-    if path == "run.personal":
-        one, two = (values | {"model": None, "classifier": {"name": "mlp"}} for values in (one, two))
     return config.build(one), config.build(two)
 
 
