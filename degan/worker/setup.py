@@ -49,7 +49,7 @@ from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Learner
-from degan.training.random_generators import OwnGenerator, seeded
+from degan.training.random_generators import TURN, OwnGenerator, seeded
 from degan.training.schedule import share
 from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import seed_libraries, spawn_seed
@@ -192,7 +192,9 @@ class Setup:
             # The threads of a person's program draw from the program's own generators, in turn.
             generators = None
         else:
-            seed_libraries(seed, generators)
+            # Not in the middle of another thread's batch, which draws from the same generators.
+            with TURN:
+                seed_libraries(seed, generators)
         shard.reader = Loader(settings, worker, source, device, generators or ())
         if device.type == "cpu":
             keep_large_memory()
@@ -287,7 +289,9 @@ class Setup:
                 self.shard.load_state(checkpoint.values["data"])
             if self.generators is not None:
                 # torch's generator goes on where it was; the others would repeat the numbers of the first steps.
-                seed_libraries(spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step), self.generators)
+                seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
+                with TURN:
+                    seed_libraries(seed, self.generators)
         except (ValueError, KeyError) as error:
             raise UsageError(f"the checkpoint of step {checkpoint.step} does not fit: {error}") from None
         arrays = {n.removeprefix("mode."): t.numpy() for n, t in checkpoint.optimiser.items() if n.startswith("mode.")}
