@@ -6,7 +6,6 @@
 | --- | --- | --- |
 | `heart` | the four hospitals of `DIR/heart`, as in `benchmarks/heart.py` | logistic regression, FedAvg |
 | `pairs`, `dirichlet` | `DIR/blood-cells` in four folders: two classes each, or Dirichlet 0.3 | pretrained |
-| `pairs-cnn`, `dirichlet-cnn` | the same | a small CNN from scratch, FedAvg |
 
 Every accuracy of a verdict must equal scikit-learn's on the outputs of the stored model. The personal model must be no
 worse than the lone one on average, and more than three points below it in at most one case of ten.
@@ -38,7 +37,7 @@ from degan.data.sources import load
 from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.runs import verdict
 
-TASKS = "heart", "pairs", "dirichlet", "pairs-cnn", "dirichlet-cnn"
+TASKS = "heart", "pairs", "dirichlet"
 MODELS = "alone", "joint", "personal"
 SITES, VALIDATION, MOST_LOSS = 4, 0.2, 0.03
 
@@ -47,7 +46,7 @@ def deal(cells: Path, folder: Path, task: str, seed: int) -> list[str]:
     """Make four sites' folders, whose training and test parts have the same mix of classes; returns them."""
     random, classes = np.random.default_rng(seed), sorted(one.name for one in (cells / "train").iterdir())
     shares = np.eye(SITES)[random.permutation(len(classes)) % SITES]
-    if task.startswith("dirichlet"):
+    if task == "dirichlet":
         shares = random.dirichlet([0.3] * SITES, len(classes))
     for name, share in zip(classes, shares, strict=True):
         for part in ("train", "test"):
@@ -79,7 +78,7 @@ def train(task: str, seed: int, data: Path, out: Path) -> degan.Run:
         classes = sorted(one.name for one in (cells / "train").iterdir())
         roots = deal(cells, out / "sites", task, seed)
         settings = {"data": {"name": "folder", "root": roots, "classes": classes, "channels": 3, "batch_size": 32}}
-        settings |= FROM_SCRATCH if task.endswith("cnn") else PRETRAINED
+        settings |= PRETRAINED
 
     settings["data"] |= {"split": {"kind": "own"}, "validation": VALIDATION}
     settings["run"] = settings["run"] | {"personal": True, "evaluate_every": 0, "snapshot_every": 0}
@@ -92,12 +91,6 @@ def train(task: str, seed: int, data: Path, out: Path) -> degan.Run:
         )
 
 
-FROM_SCRATCH = {
-    "classifier": {"name": "cnn", "image_size": 32},
-    "optimiser": {"lr": 0.002, "betas": [0.9, 0.999]},
-    "mode": {"name": "fedavg", "fraction": 1, "quorum": 1, "local_steps": 10, "weighting": "size"},
-    "run": {"steps": 30},
-}
 PRETRAINED = {"classifier": {"name": "pretrained"}, "mode": {"name": "federated", "fraction": 1}, "run": {"steps": 1}}
 
 

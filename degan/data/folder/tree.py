@@ -73,7 +73,7 @@ class Folder:
         name: of the folder, or the label.
         files, folders: the pictures and the sub-folders here, in the order of their normal names.
         broken, lists: the paths of the links to nothing and of the lists of labels, here.
-        others: the paths of the files here that are no pictures.
+        others: the paths of the files here that are not images.
         excluded: the patterns of `data.exclude` that have matched here.
     """
 
@@ -182,7 +182,7 @@ def read_tree(
 
 
 def file_at(path: Path) -> File | None:
-    """One file by itself; None if it is no picture. Raises DataError, OSError: it cannot be read."""
+    """One file by itself; None if it is not an image. Raises DataError, OSError: it cannot be read."""
     reader = _reader(path)
     return None if reader is None else _file(path.name, path.stat(), reader)
 
@@ -234,7 +234,7 @@ def _file(path: str, status: os.stat_result, reader: str) -> File:
 
 
 def _reader(entry: os.DirEntry[str] | Path) -> str | None:
-    """The reader of a file; None if it is no picture."""
+    """The reader of a file; None if it is not an image."""
     if entry.name.lower().endswith(nifti.SUFFIXES):
         return NIFTI
     if _suffix(entry.name) in dicom.SUFFIXES:

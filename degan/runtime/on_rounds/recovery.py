@@ -36,7 +36,7 @@ class Recall:
 
     Args:
         rounds: the rounds with the peers.
-        log: called with one line for a person.
+        log: called with one line for the user.
     """
 
     def __init__(self, rounds: Rounds, log: Callable[[str], None]):
@@ -123,7 +123,7 @@ def join(
         patience_s: how long to wait for an announcement that is as new as the leases.
         may_lead: whether this worker leads where no other worker does.
         catch_up: fetches the state that an announcement names; raises one of `MISSED`.
-        log: called with one line for a person.
+        log: called with one line for the user.
 
     Returns:
         the newest round that is over for this worker, and a leader's announcement of it; None where no worker leads.

@@ -106,7 +106,7 @@ class Keyring:
 
     Args:
         weight: of this site's answers.
-        log: called with one line for a person.
+        log: called with one line for the user.
 
     Attributes:
         card: this process's.
