@@ -1,13 +1,16 @@
 """Writes docs/settings.md from the structs of `config`, and the example in deploy/: `python -m docs.generate`.
 
-Types, ranges, defaults and kinds come from the structs, explanations from `docs.explained`. The page is in the
+Types, ranges, defaults, kinds and explanations come from the structs and their fields' docstrings. The page is in the
 repository, not made while the site is built: README and the code hosts link to it, and a change of a setting shows
 in the page's diff. `tests/docs/test_settings.py` fails where the page is out of date.
 """
 
 from __future__ import annotations
 
+import ast
+import functools
 import inspect
+import itertools
 import json
 import re
 from collections.abc import Iterator
@@ -23,6 +26,7 @@ from msgspec.inspect import (
     IntType,
     ListType,
     LiteralType,
+    Metadata,
     NoneType,
     StrType,
     StructType,
@@ -36,9 +40,10 @@ from msgspec.inspect import (
 import config
 from degan.settings.loading import PRIVATE
 from docs import deployed
-from docs.explained import EXPLANATIONS, RENAMED, RENAMED_VALUES
+from docs.renamed import RENAMED, RENAMED_VALUES
 
 PAGE = Path(__file__).parent / "settings.md"
+SCHEMA = Path(__file__).parents[1] / "degan" / "settings" / "schema"
 # Numbers above this bound only keep out what a field of the wire cannot hold.
 UNBOUNDED = 1e6
 PATTERNS = {
@@ -53,24 +58,10 @@ PATTERNS = {
     "model.private.features": "`owner/model`",
 }
 
-# What the blocks with several kinds select, by their key.
-CHOICES = {
-    "model": "The networks of a GAN. Give either this or `classifier`.",
-    "classifier": "The classifier, or a custom model.",
-    "mode": "How the workers train together. `name` may also be a [library](library.md) or a custom algorithm.",
-    "split": "How the data is divided between the workers.",
-    "graph": "Which workers are neighbours; see [graphs](graphs.md).",
-    "share": "Which weights are sent.",
-    "noise": "Noise for [differential privacy](privacy.md).",
-    "training": "How a clone is trained.",
-    "by": "How images are synthesised.",
-    "teachers": "Which teachers a batch of images comes from.",
-}
-
 HEAD = """\
 # Settings
 
-<!-- Written by `python -m docs.generate`; change degan/settings/schema or docs/explained.py. -->
+<!-- Written by `python -m docs.generate`; change degan/settings/schema. -->
 
 An experiment is one YAML file. Its blocks are the sections of this page. Where a block has several kinds, its `name` or
 `kind` selects one, and decides which other keys exist.
@@ -88,7 +79,7 @@ An experiment is one YAML file. Its blocks are the sections of this page. Where 
 
 
 class Block(NamedTuple):
-    """One section of the page: a struct, the path of its keys in `EXPLANATIONS`, and how a person writes it."""
+    """One section of the page: a struct, the path of its keys, and how the user writes it."""
 
     path: str
     title: str
@@ -100,7 +91,7 @@ def blocks(struct: StructType, path: str = "", title: str = "") -> Iterator[Bloc
 
     Args:
         path: of the block, with the kind where it has several.
-        title: the block as a person writes it in YAML.
+        title: the block as the user writes it in YAML.
     """
     yield Block(path, title, struct)
     for field in struct.fields:
@@ -151,6 +142,41 @@ def settings() -> dict[str, Field]:
     return found
 
 
+def docstrings(body: list[ast.stmt]) -> dict[str, str]:
+    """The docstring below each assignment of a module or class, on one line."""
+    texts = {}
+    for statement, following in itertools.pairwise(body):
+        match statement, following:
+            case (
+                ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]),
+                ast.Expr(value=ast.Constant(value=str(text))),
+            ):
+                texts[name] = " ".join(text.split())
+    return texts
+
+
+@functools.cache
+def parsed(file: Path) -> list[ast.stmt]:
+    return ast.parse(file.read_text(encoding="utf-8")).body
+
+
+def explanation(struct: type, name: str) -> str:
+    """The docstring of a field, or else that of the type alias in its annotation.
+
+    Raises:
+        LookupError: there is neither.
+    """
+    owner = next(base for base in struct.__mro__ if name in inspect.get_annotations(base))
+    classes = {node.name: node for node in parsed(Path(inspect.getfile(owner))) if isinstance(node, ast.ClassDef)}
+    if text := docstrings(classes[owner.__name__].body).get(name):
+        return text
+    alias = re.sub(r"^(Private|Added)\[(.*)\]$", r"\2", inspect.get_annotations(owner)[name])
+    for file in sorted(SCHEMA.rglob("*.py")):
+        if text := docstrings(parsed(file)).get(alias):
+            return text
+    raise LookupError(f"{owner.__name__}.{name}: the setting is undocumented; add a docstring below its field")
+
+
 def page() -> str:
     """The whole page as Markdown."""
     sections = [HEAD.format(private=", ".join(f"`{path}`" for path in sorted(PRIVATE)))]
@@ -184,23 +210,25 @@ def row(block: Block, field: Field) -> str:
     linked = [f"(#{anchor(title_below(block.title, field, one))})" for one in inner]
     if inner and inner[0].tag is not None:
         kinds = ", ".join(f"[`{one.tag}`]{link}" for one, link in zip(inner, linked, strict=True))
-        meaning = CHOICES.get(field.name, "a block with several kinds")
+        meaning = explanation(block.struct.cls, field.name)
         return f"| `{field.name}` | {inner[0].tag_field}: {kinds} | {default(path, field)} | {meaning} |"
     if inner:
         return f"| `{field.name}` | [a block]{linked[0]} | | |"
     name = path.rpartition(".")[2]
     # The loader expands a relay's block into a list, so the struct's type does not show this form.
     accepted = values(path, field.type) + (" or `{relay, seats}`" if path == "peers" else "")
-    return f"| `{name}` | {accepted} | {default(path, field)} | {EXPLANATIONS[path]} |"
+    return f"| `{name}` | {accepted} | {default(path, field)} | {explanation(block.struct.cls, name)} |"
 
 
 def values(path: str, kind: Type) -> str:
-    """What a field accepts, for a person.
+    """What a field accepts, in words.
 
     Raises:
         TypeError: a type that no setting has had so far.
     """
     match kind:
+        case Metadata():
+            return values(path, kind.type)
         case UnionType():
             return " or ".join(values(path, option) for option in kind.types)
         case LiteralType():
@@ -238,7 +266,7 @@ def limits(kind: IntType | FloatType) -> str:
 
 
 def default(path: str, field: Field) -> str:
-    """The default as YAML; empty where a person must give a value."""
+    """The default as YAML; empty where the user must give a value."""
     if field.required:
         return "required"
     found = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 import yaml
-from msgspec.inspect import Field, LiteralType, StructType, Type, UnionType, type_info
+from msgspec.inspect import Field, LiteralType, Metadata, StructType, Type, UnionType, type_info
 
 import degan.settings
 from degan.cli.examples import FILES
@@ -499,6 +499,8 @@ def _flow(value: Any) -> str:
 
 def _choices(kind: Type) -> list[str]:
     """The words or kinds among which a field chooses; none where the field takes other values."""
+    if isinstance(kind, Metadata):
+        return _choices(kind.type)
     if isinstance(kind, UnionType):
         return [word for option in kind.types for word in _choices(option)]
     if isinstance(kind, LiteralType):

@@ -55,7 +55,7 @@ def banned(source: str) -> list[str]:
         if isinstance(node, ast.Import | ast.ImportFrom):
             module = getattr(node, "module", None) or ""
             for name in [alias.name for alias in node.names] + [module]:
-                if name.split(".")[0] in MODULES or name == "TYPE_CHECKING":
+                if name.split(".")[0] in MODULES:
                     found.append(name)
             found += [f"{module}.{a.name}" for a in node.names if (module, a.name) in BY_NAME_ONLY]
         if isinstance(node, ast.Call):

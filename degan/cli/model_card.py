@@ -33,8 +33,6 @@ from degan.reports import verdict_text
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
-from degan.settings.schema.modes.cellular import Cellular
-from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.description import Description, Training
 from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved
@@ -126,7 +124,7 @@ def _training(settings: Experiment, training: Training, run: Path, chosen: str) 
     yield f"This is {training}; the network is `{network}`.{chosen}"
 
     study = sites.read(run)
-    if isinstance(settings.mode, Cellular) and (training.model in ("joint", "mixture") or study is not None):
+    if settings.mode.traits.evolves and (training.model in ("joint", "mixture") or study is not None):
         yield "It is a mixture of such generators; each sample comes from one of them."
     if settings.is_discriminant:
         yield "It is a linear discriminant on frozen pretrained ResNet-18 features, computed from sums of the data."
@@ -162,7 +160,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
     settings, study = saved.settings, sites.read(run)
     # Whether the records are those of these weights.
     is_final = saved.name in (None, "joint", "best") and saved.mixture is None
-    is_final = is_final and not isinstance(settings.mode, OneShot) and not saved.description.training.untrained
+    is_final = is_final and not settings.mode.traits.distils and not saved.description.training.untrained
     record = choice.read(run / f"w{saved.worker}")
     if saved.name == "best" and study is None and not (record and record.choice.best):
         yield "This step was chosen on the test data, so its figures are optimistic."

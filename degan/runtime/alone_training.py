@@ -20,7 +20,6 @@ from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.runtime.rehearsal import batches_a_step
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
 from degan.training import initial_weights
@@ -162,7 +161,7 @@ def _batches(settings: Experiment, drawn: int, step: int, took_part: int, build:
     """How many batches a worker draws that trains in every step; this one has drawn so many."""
     if took_part and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
         return max(drawn, round(drawn * step / took_part))
-    if took_part >= step and not isinstance(settings.mode, InRounds):
+    if took_part >= step and not settings.mode.traits.has_rounds:
         return drawn
     with seeded(settings.seed), libraries_seeded(settings.seed):
         return max(drawn, round(step * batches_a_step(settings, build())))

@@ -37,8 +37,6 @@ from degan.runtime import alone_training, personal
 from degan.runtime.alone_training import Alone
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
-from degan.settings.schema.modes.local import Local
-from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts import own_models
 from degan.storage.artifacts.rebuilding import student_of
 from degan.storage.runs import attendance
@@ -60,7 +58,7 @@ def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | 
         return "the dataset has one class, so no classifier can be tested; sort it into two or more classes"
     if settings.workers == 1:
         return "the run has one worker, so nothing was trained together; raise peers"
-    if isinstance(settings.mode, Local):
+    if settings.mode.traits.trains_alone:
         return "the workers of the local mode train alone; choose another mode.name"
     return ""
 
@@ -116,7 +114,7 @@ class Judge:
             network: the worker's, in evaluation mode.
             device: of the training alone.
         """
-        if isinstance(self.settings.mode, OneShot):
+        if self.settings.mode.traits.distils:
             # The worker's own classifier is a teacher, which has trained alone.
             best = student_of(self.settings, self.home, evaluator.sample_shape, evaluator.classes)
             if best is None:

@@ -31,7 +31,6 @@ from degan.runtime.gan import Gan
 from degan.runtime.training import Training
 from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.cellular import Cellular
 from degan.training.schedule import share
 from degan.utils.integer_vectors import packed, unpacked
 from degan.utils.seeds import spawn_seed
@@ -139,7 +138,7 @@ class Driver:
         """As `Algorithm.gan`; that of a cell has its population as well. Raises ValueError: the run trains no GAN."""
         self.training.writes.before_change()
         self.training.writes.sees_changes = False
-        if isinstance(self._settings.mode, Cellular):
+        if self._settings.mode.traits.evolves:
             return Bench(self._settings, self.training, self.algorithm.worker)
         return Gan(self._settings, self.training)
 

@@ -24,7 +24,6 @@ from degan.runtime.connect import agreement, fingerprint
 from degan.runtime.mode import Arrays
 from degan.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.storage.runs import attendance, provenance
 from degan.storage.runs.provenance import NOTHING, Mark, Model, Provenance, Vote
 from degan.training import names
@@ -106,7 +105,7 @@ def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> Wh
 
 def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
     """The SHA-256 of a model's vectors, without the discriminator where each worker has its own."""
-    own = names.DISCRIMINATOR if isinstance(settings.mode, MultiDiscriminator) else None
+    own = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
     digest = hashlib.sha256()
     for name, vector in sorted(vectors.items()):
         if names.network_of(name) != own:

@@ -30,10 +30,8 @@ import msgspec
 
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
-from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.storage.runs import outgoing, outgoing_fields, provenance
 from degan.storage.runs.audit_log import Record
 from degan.storage.runs.folder import SENT
@@ -170,9 +168,9 @@ class Gate:
             return "total" if board == "sums" and self._has_secure_sum else "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
-        if isinstance(mode, AtTheEnd) and board == "bundle":
-            return "summary" if name == FACTS and isinstance(mode, OneShot) else "bundle"
-        if isinstance(mode, InRounds):
+        if mode.traits.exchanges_at_end and board == "bundle":
+            return "summary" if name == FACTS and mode.traits.distils else "bundle"
+        if mode.traits.has_rounds:
             return name
         if not isinstance(mode, Gossip | Cellular):
             return f"{name} on the board {board}"

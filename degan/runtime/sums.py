@@ -23,7 +23,6 @@ from degan.errors import UsageError
 from degan.runtime.connect import begin_with, fingerprint
 from degan.runtime.context import Context
 from degan.runtime.final_model import StopRequestedError
-from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.provenance import seats_of
 from degan.training.summed import Summed, Total, digest_of
 from peers.bus.door import Bus
@@ -56,7 +55,7 @@ class SumOverSites:
         self._total: Total | None = None
 
         self._sees_all = sum(map(len, bus.servers)) == len(self._seats) - 1
-        self._passes_on = isinstance(context.settings.mode, Gossip)
+        self._passes_on = context.settings.mode.traits.gossips
         self._incarnations: dict[int, str] = {}
         self._first_beats: dict[str, int] = {}
 

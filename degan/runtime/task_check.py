@@ -87,7 +87,7 @@ def _check_mode(learner: TaskLearner) -> None:
             f"mode.name: your optimiser computes gradients of its own, which {mode.__struct_config__.tag} cannot "
             "average; use gossip or federated"
         )
-    if optimiser and optimiser.needs_backward and isinstance(mode, PartialExchange) and mode.exchange == "gradients":
+    if optimiser and optimiser.needs_backward and mode.traits.exchanges_gradients:
         raise SettingsError(
             "mode.exchange: your optimiser reads what this worker's backward pass leaves, so it cannot apply averaged "
             "gradients; use parameters"

@@ -22,10 +22,11 @@ from degan.settings import (
     yaml_text,
 )
 from degan.settings.renamed import renamed_blocks, renamed_override
-from degan.settings.schema.data import OF_FILES, OF_SITES, Data, Own
+from degan.settings.schema.base import Added, Private
+from degan.settings.schema.data import OF_SITES, Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.script import Script
-from degan.settings.validation import converted, field_types, shown, tagged
+from degan.settings.validation import converted, field_types, marked, shown, tagged
 from degan.settings.yaml_text import parse
 from degan.utils import text_files
 
@@ -38,45 +39,9 @@ NO_ALGORITHMS: algorithms.Own = MappingProxyType({})
 # In UTF-16 a text takes twice the bytes; `parse` looks at the length again.
 MOST_BYTES = 2 * yaml_text.MAX_BYTES
 
-# Settings that may differ from worker to worker; all the others must agree (see `agreed`).
-PRIVATE = (
-    *("peers", "connect_timeout_s", "device", "data.root", "data.download", "init_from"),
-    *(f"data.{key}" for key in (*OF_FILES, "label_map", "extra_images", "num_workers", "prefetch_factor")),
-    *("bus.on_isolation", "bus.keep_result_h", "bus.threads", "security.folder", "security.inputs"),
-    *("script.ranks", "script.sets_steps"),
-    *("run.log", "run.log_every", "run.record", "run.baseline", "run.share_verdict", "run.evaluate_batch_size"),
-    "run.personal",
-    *("privacy.identities", "privacy.budget", "privacy.tick_s"),
-)
-
-# `agreed` leaves these settings out at these values: a stored run has digests of the settings that its version knew.
-ONLY_WHEN_SET: dict[str, Any] = {
-    "keep_local": [],
-    "optimiser.weight_decay": None,
-    "optimiser.momentum": 0.0,
-    "optimiser.lr_scale": 1.0,
-    "optimiser.accumulate": 1,
-    "data.classes": [],
-    "data.channels": None,
-    "data.size": None,
-    "data.window": None,
-    "data.plane": None,
-    "data.validation": 0.0,
-    "run.patience": None,
-    "class_statistics": False,
-    "model.pixel_head": 0,
-    "model.class_gain": 1.0,
-    "regularisation.reconstruction": 0.0,
-    "regularisation.warm_start": 0,
-    "mode.own_classes": False,
-    "privacy.secure_sum": None,
-    "privacy.change_range": 8.0,
-    "privacy.value_range": 2.0**30,
-    "privacy.epsilon": None,
-    "privacy.delta": 1e-5,
-    "privacy.colluders": None,
-    "script.arguments": [],
-}
+PRIVATE = tuple(marked(Private))
+# `agreed` omits these settings at these values.
+ONLY_WHEN_SET = marked(Added)
 
 # Settings that one kind of learner does not read. Its workers need not agree on these.
 OF_CLASSIFIERS = ("classifier", "optimiser.lr")

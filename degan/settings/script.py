@@ -22,9 +22,7 @@ from degan.settings.schema.models import Optimiser
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.modes.gossip import Gossip, NoNoise
 from degan.settings.schema.modes.optional import optional
-from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.script import Script
 
 # How long a live worker may take for one pass.
@@ -138,9 +136,9 @@ def check(settings: Experiment) -> None:
 def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
     mode, run, asked = settings.mode, settings.run, optional(settings.mode)
     one_pass = "a round is one pass of the script's loop"
-    if isinstance(mode, PartialExchange) and mode.exchange == "gradients":
+    if mode.traits.exchanges_gradients:
         yield "mode.exchange", "gradients needs each gradient, and a script gives only its weights after each pass"
-    if isinstance(mode, Gossip) and not isinstance(mode.noise, NoNoise):
+    if mode.traits.has_noise:
         yield "mode.noise", "degan cannot account for the steps of a script; add the noise there, as Opacus does"
     if asked.local_steps != 1:
         yield "mode.local_steps", one_pass

@@ -168,6 +168,18 @@ def field_types(kind: Any) -> dict[str, Any]:
     return _types_of(structs[0]) if len(structs) == 1 else {}
 
 
+def marked(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, Any]:
+    """The settings whose field has `marker` (`Private` or `Added`): dotted path -> default, as a file has it."""
+    defaults: dict[str, Any] = {}
+    for struct in structs_of(kind):
+        for name, field_type in _types_of(struct).items():
+            if marker.__metadata__[0] in getattr(field_type, "__metadata__", ()):
+                default = next(field.default for field in msgspec.structs.fields(struct) if field.name == name)
+                defaults[prefix + name] = list(default) if isinstance(default, tuple) else default
+            defaults |= marked(marker, field_type, f"{prefix}{name}.")
+    return defaults
+
+
 @functools.cache
 def _types_of(struct: type) -> dict[str, Any]:
     """The types of a struct's fields, resolved from the texts of its annotations; cached."""

@@ -14,7 +14,6 @@ from degan.data.splits import split
 from degan.errors import UsageError
 from degan.metrics.rows import Cases
 from degan.settings.schema.data import Data
-from degan.settings.schema.modes.local import Local
 from degan.synthetic.drawing import Sampler
 from degan.synthetic.nearest import small
 
@@ -62,7 +61,7 @@ class Reals:
             raise UsageError(f"the generator {sampler.origin} was trained on other data than {found.summary()}")
 
         shards = split(settings.data.split, train.labels, settings.workers, settings.seed, train.people)
-        is_alone = isinstance(settings.mode, Local)
+        is_alone = settings.mode.traits.trains_alone
         if is_alone and sampler.worker is not None:
             shards = [shards[sampler.worker]]
 

@@ -21,7 +21,6 @@ from degan.data import history
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.local import Local
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
 from degan.training.class_weights import class_axes, earlier_labels, matched
@@ -42,7 +41,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
     """
     assert settings.init_from is not None
     file, own = locate(settings.init_from), locate(settings.init_from, worker)
-    file = own if isinstance(settings.mode, Local) else file
+    file = own if settings.mode.traits.trains_alone else file
     networks = learner.trained_modules
     first = next(iter(networks))
     saved, of_classes = _by_name(learner, settings, file, class_names)

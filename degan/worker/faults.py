@@ -17,7 +17,6 @@ import numpy as np
 
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
 from peers.chaos.faults import BEGIN, LASTING, SAVING, VARIABLE, Fault, Faults, Plan
 from peers.chaos.faulty_bus import inject
@@ -94,7 +93,7 @@ class FaultInjector:
 
     def hold(self, learner: object, settings: Experiment) -> None:
         """Wrap the learner's methods with the fault injector."""
-        is_parameters = not isinstance(settings.mode, PartialExchange) or settings.mode.exchange == "parameters"
+        is_parameters = not settings.mode.traits.exchanges_gradients
         for name in LOADS if is_parameters else ("apply",):
             if hasattr(learner, name):
                 self._before(learner, name)

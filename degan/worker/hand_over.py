@@ -23,8 +23,6 @@ from degan.errors import UsageError
 from degan.research.one_shot import student
 from degan.runtime import final_model
 from degan.runtime.mode import Arrays, HasRounds, Mode
-from degan.settings.schema.modes.cellular import Cellular
-from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import student_of
@@ -72,7 +70,7 @@ class HandOver:
             self._give_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
         elif (
             mode.bus is not None
-            and isinstance(settings.mode, Cellular | OneShot)
+            and (settings.mode.traits.evolves or settings.mode.traits.distils)
             and outgoing.is_sent(settings, "final")
         ):
             with self._warning_of("the organiser has not got this site's model, and the same command sends it again"):
@@ -109,7 +107,7 @@ class HandOver:
 
     def _give_own(self, bus: Bus) -> None:
         """In a mode whose sites end with different models."""
-        if isinstance(self._settings.mode, Cellular):
+        if self._settings.mode.traits.evolves:
             self._give(bus, self._setup.learner, {}, RESULT)
             final_model.mark(bus, self._settings, self._setup.facts)
             return

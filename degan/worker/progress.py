@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from degan.reports.text import duration
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.local import Local
 from degan.storage.runs import metrics, symptoms
 from degan.storage.runs.records import Records, Worker
 from degan.worker.console import Console
@@ -84,7 +83,7 @@ class Progress:
         self._console, self._now = console, now
         # On a sparse graph only few workers are peers, so the most that were here stand for all.
         self._steps, self._peers = settings.run.steps, 0
-        self._has_peers = not isinstance(settings.mode, Local) and settings.workers > 1
+        self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
         self._lock = threading.Lock()
         self._moment: Moment | None = None
         # What the worker does after its last step, where that takes long.

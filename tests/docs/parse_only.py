@@ -41,11 +41,12 @@ def parsed(program) -> argparse.Namespace:
     raise AssertionError("the command ended before it parsed its arguments")
 
 
-def check_degan(words: list[str]) -> None:
+def check_degan(words: list[str], follows_new: bool = False) -> None:
     given = vars(parsed(lambda: commands.main(words)))
     if words[0] in WITH_EXPERIMENT:
         file = given.get("file") or given.get("config") or "experiment.yaml"
-        if not (words[0] == "relay" and Path(file).suffix == ""):
+        is_unwritten = follows_new and file == "experiment.yaml"
+        if not (is_unwritten or words[0] == "relay" and Path(file).suffix == ""):
             degan.settings.load(file, given.get("overrides") or given.get("set") or [], code=given.get("code"))
 
 
@@ -63,10 +64,11 @@ def check_script(path: Path, words: list[str]) -> None:
             parsed(lambda: runpy.run_path(str(path), run_name="__main__"))
 
 
-def check(line: list[str]) -> None:
+def check(line: list[str], follows_new: bool = False) -> None:
+    """Check one command. After a `degan new` that was only parsed, there is no experiment.yaml to load."""
     match line:
         case ["degan", *words]:
-            check_degan(words)
+            check_degan(words, follows_new)
         case ["python", "-m", "degan.worker", *words]:
             check_degan(["worker", *words])
         case ["python", "-m", module, *words]:
@@ -86,6 +88,7 @@ def check(line: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    for line in json.load(sys.stdin):
+    lines = json.load(sys.stdin)
+    for index, line in enumerate(lines):
         print(*line, flush=True)
-        check(line)
+        check(line, follows_new=any(earlier[:2] == ["degan", "new"] for earlier in lines[:index]))

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from docs import generate
-from docs.explained import RENAMED
+from docs.renamed import RENAMED
 from launch.commands import COMMANDS
 
 ROOT = Path(__file__).parent.parent.parent

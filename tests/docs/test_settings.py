@@ -1,4 +1,4 @@
-"""The page of settings: every setting is explained, no explanation is stale, and the page is that of the structs."""
+"""The page of settings: every setting is explained, and the page is that of the structs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from msgspec.inspect import type_info
 
 import config
 from docs import generate
-from docs.explained import EXPLANATIONS, RENAMED, RENAMED_VALUES
+from docs.renamed import RENAMED, RENAMED_VALUES
 
-
-def test_every_setting_has_an_explanation_and_none_is_stale():
-    assert generate.settings().keys() == EXPLANATIONS.keys()
+EXPLANATIONS = {
+    generate.join(block.path, field.name): generate.explanation(block.struct.cls, field.name)
+    for block in generate.settings_blocks()
+    for field in block.struct.fields
+    if not generate.structs_of(field.type)
+}
 
 
 def test_a_setting_of_an_experiment_is_found_below_its_kind():
@@ -59,18 +62,29 @@ class Inner(msgspec.Struct, frozen=True, tag_field="kind", tag="inner"):
     """The meaning of the inner block."""
 
     count: int = 3
+    """How
+    many."""
 
 
 class Outer(msgspec.Struct):
     """The meaning of the outer block."""
 
     inner: Inner = Inner()
+    """Which."""
     names: list[str] = []
+    """Who."""
 
 
-def test_a_kind_is_a_section_with_its_keys(monkeypatch):
-    monkeypatch.setitem(EXPLANATIONS, "inner.inner.count", "How many.")
-    monkeypatch.setitem(EXPLANATIONS, "names", "Who.")
+class Undocumented(msgspec.Struct):
+    count: int = 3
+
+
+def test_an_undocumented_setting_is_an_error():
+    with pytest.raises(LookupError, match="Undocumented.count"):
+        generate.explanation(Undocumented, "count")
+
+
+def test_a_kind_is_a_section_with_its_keys():
     outer, inner = generate.blocks(type_info(Outer))
     assert (outer.path, outer.title, inner.path, inner.title) == ("", "", "inner.inner", "inner: {kind: inner}")
     assert "The meaning of the inner block." in generate.section(inner)
@@ -87,7 +101,7 @@ def test_a_kind_is_a_section_with_its_keys(monkeypatch):
         (bool, "`true`, `false`"),
     ],
 )
-def test_types_as_a_person_reads_them(kind, shown):
+def test_types_in_words(kind, shown):
     assert generate.values("any", type_info(kind)) == shown
 
 

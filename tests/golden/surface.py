@@ -25,7 +25,7 @@ from msgspec import inspect as kinds
 import degan
 from degan.settings.loading import EXPERIMENTS
 from docs import generate
-from docs.explained import RENAMED, RENAMED_VALUES
+from docs.renamed import RENAMED, RENAMED_VALUES
 from launch import commands
 from peers.averaging import Averaging
 

@@ -73,8 +73,8 @@ MUTANTS = (
     Mutant(
         "the codec need not be the same",
         "degan/settings/loading.py",
-        '"run.record", "run.baseline",',
-        '"run.record", "run.baseline", "mode.codec",',
+        "PRIVATE = tuple(marked(Private))",
+        'PRIVATE = (*marked(Private), "mode.codec")',
         AGREED,
     ),
     Mutant(
@@ -108,8 +108,8 @@ MUTANTS = (
     Mutant(
         "all of a part is too much for topk",
         "degan/settings/schema/modes/partial_exchange.py",
-        "Meta(gt=0, le=1)] = 0.01",
-        "Meta(gt=0, lt=1)] = 0.01",
+        "topk_fraction: Share =",
+        "topk_fraction: Annotated[float, msgspec.Meta(gt=0, lt=1)] =",
         BORDER,
     ),
     Mutant(

@@ -15,7 +15,6 @@ from degan.research.one_shot.bundle import Bundle, BundleError
 from degan.runtime import final_model
 from degan.runtime.on_end.bundles import BOARD, Layout, shares_of
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
@@ -31,7 +30,7 @@ def rebuild(
     bus: Bus, settings: Experiment, build: Callable[[final_model.Form], Learner], warn: Callable[[str], None]
 ) -> tuple[Learner, final_model.Form, list[str]] | None:
     """The mixture, and the seats whose generators are in it. Raises as `degan.runtime.final_model.rebuild`."""
-    is_cellular = isinstance(settings.mode, Cellular)
+    is_cellular = settings.mode.traits.evolves
     left = _left_by_seat(bus, settings, provenance.RESULT if is_cellular else BOARD)
     if not left:
         return None

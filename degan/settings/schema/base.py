@@ -1,18 +1,30 @@
-"""The parts of all blocks of settings: the frozen struct, and the ranges of its fields."""
+"""The base struct of all blocks of settings, the ranges of their fields, and the markers `Private` and `Added`.
+
+A field carries all that degan knows of a setting: its type, range and default, its marker, and its documentation, which
+is the docstring below it or below its type alias. All workers must agree on a setting without a marker.
+"""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 
-# Upper bounds keep infinity out of the run, and all values that MessagePack, Redis or an allocation cannot hold.
+T = TypeVar("T")
+
+Private = Annotated[T, msgspec.Meta(title="private")]
+"""A setting that may differ between workers. It is part of no digest."""
+Added = Annotated[T, msgspec.Meta(title="added")]
+"""An agreed setting that enters digests only if it differs from its default, so stored runs keep theirs."""
+
+# The upper bounds exclude infinity, and values that MessagePack, Redis or an allocation cannot hold.
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Positive = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 Width = Annotated[int, msgspec.Meta(ge=1, le=16384)]
 Rate = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
 Fraction = Annotated[float, msgspec.Meta(ge=0, lt=1)]
+Share = Annotated[float, msgspec.Meta(gt=0, le=1)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=1e7)]
 # The name is a folder's name as well, so not "..". The pattern ends with \Z, because $ accepts a line end.
 Name = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]

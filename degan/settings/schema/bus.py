@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Name, Natural, Positive, Seconds, Settings, Weight
+from degan.settings.schema.base import Name, Natural, Positive, Private, Seconds, Settings, Weight
 
 
 class Bus(Settings, frozen=True):
@@ -18,17 +18,36 @@ class Bus(Settings, frozen=True):
     """
 
     lease_s: Annotated[float, msgspec.Meta(ge=1, le=1e6)] = 30.0
+    """How long a lease lasts. When it expires, the other workers continue without its worker."""
     replay_bytes: Natural | None = None
+    """The most bytes of a worker's past rounds that its Redis keeps, so that a restarted peer can replay them from its
+    checkpoint. Without a value: 512 MiB where slack is 0, else 64 MiB."""
     unbounded_backlog: Positive = 64
+    """Rounds that are kept where slack is `null`."""
     finish_timeout_s: Seconds = 60.0
-    keep_result_h: Weight = 72.0
+    """How long a worker waits for the others at the end."""
+    keep_result_h: Private[Weight] = 72.0
+    """For how many hours a worker that was away at the end can still get the final model, or a study's bundles."""
     stall_timeout_s: Seconds = 600.0
+    """How long a worker waits for a live peer without progress, beyond two `local_time_s`."""
     begin_with: Positive | None = None
+    """How many workers are enough to start or resume a run after `connect_timeout_s`; the others join later. With
+    fewer, a worker waits indefinitely. Without a value all are needed."""
     min_peers: Natural = 0
-    on_isolation: Literal["stop", "go_on", "wait"] = "stop"
+    """A worker with fewer live peers is on the smaller side of a partition: it pauses until they are back, then takes
+    their state. In the modes with a leader it does not lead."""
+    on_isolation: Private[Literal["stop", "go_on", "wait"]] = "stop"
+    """What a worker does when it has lost all its peers. `stop`: it continues for `connect_timeout_s`; if nobody is
+    back by then, it saves a checkpoint and ends with exit code 3. `go_on`: it continues alone. `wait`: it saves, and
+    begins no step until a peer is back (unless `begin_with` is 1). See [Isolation](reliability.md#isolation)."""
     norm_gate: Weight = 10.0
+    """A contribution with more than this many times the usual norm of its part is rejected. 0 disables the filter."""
     offences: Natural = 10
-    threads: Positive | None = None
+    """A sender with this many outstanding violations is banned for the rest of its incarnation. 0 means never. Each
+    rejected contribution is a violation; 20 accepted contributions cancel one."""
+    threads: Private[Positive | None] = None
+    """Threads that decode and apply the peers' vectors; results do not depend on it. Without a value: half of the
+    worker's cores, from 1 to 4."""
 
     def never_alone(self, workers: int) -> bool:
         """Whether a worker of a run with this number of workers waits when no peer is left."""
@@ -59,6 +78,11 @@ class Security(Settings, frozen=True):
     initial weights and batch size. `join` sets both.
     """
 
-    folder: str | None = None
+    folder: Private[str | None] = None
+    """Folder with this worker's certificates, password and run key. `{worker}` in it stands for its number."""
     study: Name | None = None
-    inputs: Name | None = None
+    """The identity of the study in which this worker is a site; `degan join` sets it from the invitation. Checkpoints
+    and results of another study are refused, and a request to stop ends this site only."""
+    inputs: Private[Name | None] = None
+    """A digest of the study's code, initial weights and batch size; `degan join` sets it from the invitation. Results
+    with another digest belong to another experiment."""

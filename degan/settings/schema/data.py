@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import DataError, SettingsError
-from degan.settings.schema.base import Natural, Positive, Rate, Settings
+from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
 
 # The data sets that have points in the plane.
 POINTS = ("gaussian-ring", "gaussian-grid")
@@ -40,19 +40,24 @@ class Classes(Settings, frozen=True, tag_field="kind", tag="classes"):
     """
 
     groups: list[list[Natural]]
+    """Lists of classes. Worker w holds the list at position w mod the number of lists; with fewer workers than lists,
+    each holds several."""
 
 
 class Dirichlet(Settings, frozen=True, tag_field="kind", tag="dirichlet"):
     """Per class, the workers' proportions are drawn from Dir(alpha); small alpha is very uneven."""
 
     alpha: Rate = 0.5
+    """Concentration. A small value gives very uneven shards."""
     min_samples: Positive = 10
+    """The split is drawn again until each worker has this many samples."""
 
 
 class Shards(Settings, frozen=True, tag_field="kind", tag="shards"):
     """Sorted by label and cut into `per_worker` x n contiguous slices; each worker draws `per_worker`."""
 
     per_worker: Positive = 2
+    """Contiguous slices per worker."""
 
 
 class Fegan(Settings, frozen=True, tag_field="kind", tag="fegan"):
@@ -62,14 +67,19 @@ class Fegan(Settings, frozen=True, tag_field="kind", tag="fegan"):
     """
 
     magic_num: Annotated[int, msgspec.Meta(ge=1, le=10**9)] | None = None
+    """The most samples that a worker takes of one class. Without a value: half of the mean class. Shards are disjoint;
+    samples that no worker takes are left out."""
     ramp: Annotated[int, msgspec.Meta(ge=1, le=10**6)] = 200
+    """Worker r of n holds int(ramp r / n) + 1 random classes. Worker 0 holds all classes."""
     min_samples: Positive = 10
+    """The split is drawn again until each worker has this many samples."""
 
 
 class Mixed(Settings, frozen=True, tag_field="kind", tag="mixed"):
     """The fraction `even` is assigned at random, the rest in contiguous slices in label order."""
 
     even: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.5
+    """Fraction of the samples that is assigned at random. The rest is cut in label order."""
 
 
 class People(Settings, frozen=True, tag_field="kind", tag="people"):
@@ -87,6 +97,7 @@ class Sample(Settings, frozen=True, tag_field="kind", tag="sample"):
     """
 
     fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.25
+    """Each worker's share of the dataset; at least one sample."""
 
 
 class Own(Settings, frozen=True, tag_field="kind", tag="own"):
@@ -113,28 +124,59 @@ class Data(Settings, frozen=True):
         "movielens",
         "own",
     ]
-    root: str | tuple[Text, ...] | None = None
-    download: bool = False
+    """The dataset. `folder` reads class folders of images, `gaussian-ring` and `gaussian-grid` are points in the plane,
+    `movielens` has ratings of films, `own` is a dataset from [custom code](own-code.md)."""
+    root: Private[str | tuple[Text, ...] | None] = None
+    """Folder that holds the data on this host; see [Data](data.md) for the layouts. With the split `own`, a list gives
+    [each worker its own folder](evaluation.md#natural-sites-on-one-machine)."""
+    download: Private[bool] = False
+    """Download the dataset once, before the workers start, if it is missing."""
     split: Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own = Iid()
+    """How the data is divided between the workers."""
     batch_size: Positive = 32
-    num_workers: Annotated[int, msgspec.Meta(ge=0, le=256)] | None = None
-    prefetch_factor: Annotated[int, msgspec.Meta(ge=1, le=256)] | None = None
-    classes: tuple[Text | int, ...] = ()
-    channels: Literal[1, 3] | None = None
-    size: Annotated[int, msgspec.Meta(ge=4, le=1024)] | None = None
-    window: tuple[Value, Value] | None = None
-    plane: Literal["axial", "coronal", "sagittal"] | None = None
-    extra_images: tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...] = ()
-    exclude: tuple[Text, ...] = ()
-    masks: tuple[Text, ...] | None = None
-    part_folders: dict[Text, Text] | None = None
-    label_file: Text | None = None
-    file_column: Text | None = None
-    label_column: Text | None = None
-    part_column: Text | None = None
-    group_by: Text | None = None
-    label_map: dict[Text | int, Text | int | None] = {}
-    validation: Annotated[float, msgspec.Meta(ge=0, le=0.5)] = 0.0
+    """Batch size per worker. A smaller shard repeats its samples to fill one."""
+    num_workers: Private[Annotated[int, msgspec.Meta(ge=0, le=256)] | None] = None
+    """Processes of each worker that read training batches ahead, as in a `DataLoader`; 0 for none. Every value gives
+    the same batches and random augmentations, also after a resume. Without a value the worker reads, and a dataset
+    draws from the worker's own random streams."""
+    prefetch_factor: Private[Annotated[int, msgspec.Meta(ge=1, le=256)] | None] = None
+    """Batches that each of these processes reads ahead. Without a value: 2."""
+    classes: Added[tuple[Text | int, ...]] = ()
+    """The classes of all sites, in label order. A site holds any subset. Empty: inferred."""
+    channels: Added[Literal[1, 3] | None] = None
+    """`1` converts all images to grey, `3` to colour. Without a value: inferred."""
+    size: Added[Annotated[int, msgspec.Meta(ge=4, le=1024)] | None] = None
+    """Side of the square images, also of a custom dataset. Without a value: the model's `image_size`."""
+    window: Added[tuple[Value, Value] | None] = None
+    """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
+    plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
+    """NIfTI volumes are cut in this [plane](medical.md#orientation); slices of others are left out."""
+    extra_images: Private[tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...]] = ()
+    """Other [types of medical images](medical.md#which-images-are-samples) to train on as well."""
+    exclude: Private[tuple[Text, ...]] = ()
+    """The [patterns](data.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`."""
+    masks: Private[tuple[Text, ...] | None] = None
+    """Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed."""
+    part_folders: Private[dict[Text, Text] | None] = None
+    """The folders of the parts, relative to `root`: `{train: A, valid: B, test: C}`; `{}` if no folder is a part.
+    Without a value: by their names."""
+    label_file: Private[Text | None] = None
+    """The label list, relative to `root`, if it is not called `labels.csv` or the like."""
+    file_column: Private[Text | None] = None
+    """The column that names the images or their folders. Without a value: the one that does."""
+    label_column: Private[Text | None] = None
+    """The column or key with the labels; `folder` for class folders, `none` for no labels."""
+    part_column: Private[Text | None] = None
+    """The column that says train, valid or test; `none` if there is none. Without a value: `split`."""
+    group_by: Private[Text | None] = None
+    """What identifies the patient, so that no patient is in two parts: a column of the label list, an array of the
+    `.npz` file, `PatientID`, `StudyInstanceUID`, `SeriesInstanceUID`, `subject` (BIDS), `folder` or `none`. Without a
+    value: a column `patient_id`, or `PatientID`. For a custom dataset: an attribute, or a key of its items."""
+    label_map: Private[dict[Text | int, Text | int | None]] = {}
+    """This site's labels and their classes: `{Pneumonie: pneumonia}`. `null` leaves a label out."""
+    validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
+    """Share of the training data that is held out by patient for [choosing the best
+    round](evaluation.md#the-validation-part). Not used where the data has its own validation part."""
 
     @property
     def folder(self) -> str | None:

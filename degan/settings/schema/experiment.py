@@ -14,7 +14,7 @@ import msgspec
 
 from degan.errors import SettingsError
 from degan.settings.redis_urls import parse
-from degan.settings.schema.base import Name, Natural, Positive, Seconds, Settings
+from degan.settings.schema.base import Added, Name, Natural, Positive, Private, Seconds, Settings
 from degan.settings.schema.bus import Bus, Security
 from degan.settings.schema.data import OF_SITES, POINTS, Data, RunData, Text
 from degan.settings.schema.models import (
@@ -33,12 +33,10 @@ from degan.settings.schema.models import (
 )
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.base import ModeSettings
-from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.modes.gossip import Gossip, NoNoise
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
+from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.schema.privacy import Privacy
 from degan.settings.schema.run import Run
@@ -51,21 +49,44 @@ class Experiment(Settings, frozen=True, kw_only=True):
     """One experiment file. `peers` lists each worker's Redis in worker order, or counts local workers."""
 
     name: Name
+    """Name of the experiment. It is part of every Redis key and of the default run folder."""
     seed: Natural = 1
-    peers: Positive | list[str] = 1
-    connect_timeout_s: Seconds = 30.0
-    device: Annotated[str, msgspec.Meta(pattern=r"^(auto|cpu|(?!auto|cpu|gpu)[a-z]+(:[0-9]{1,4})?)\Z")] = "auto"
+    """The random seed. Each worker derives its own streams from it."""
+    peers: Private[Positive | list[str]] = 1
+    """Redis URLs in worker order, one for each worker. `redis://host:6379` is plain, `rediss://` uses TLS, `unix://` is
+    a socket. A number instead of a list is for the local launcher. `{relay: URL, seats: [hamburg, berlin]}` gives all
+    workers one Redis, the relay of a [study](study.md); `seats` is a list of names or a number. See [the URL of a
+    node](hosts.md#the-url-of-a-node)."""
+    connect_timeout_s: Private[Seconds] = 30.0
+    """How long a worker waits for Redis and its peers at the start, and for a lost peer when it is isolated."""
+    device: Private[Annotated[str, msgspec.Meta(pattern=r"^(auto|cpu|(?!auto|cpu|gpu)[a-z]+(:[0-9]{1,4})?)\Z")]] = (
+        "auto"
+    )
+    """Where the networks are trained: `cpu`, or any accelerator that torch has, such as `cuda`, `cuda:1`, `mps` or
+    `xpu`. `auto` is `cuda` if there is one. Without a number a host's GPUs go to its workers in turn. See
+    [GPUs](gpu.md)."""
     data: Data
     model: AnyModel | None = None
+    """The networks of a GAN. Give either this or `classifier`."""
     classifier: AnyClassifier | None = None
+    """The classifier, or a custom model."""
     conditional: bool = False
-    class_statistics: bool = False
-    keep_local: tuple[str, ...] = ()
-    init_from: Text | None = None
+    """Condition the generator and the discriminator on the class label. See [GANs](gans.md)."""
+    class_statistics: Added[bool] = False
+    """A conditional generator draws each class with the BatchNorm statistics of the sites that hold it. See [the
+    recipe](together.md#the-recipe)."""
+    keep_local: Added[tuple[str, ...]] = ()
+    """Networks, or patterns of tensor names, that stay at their worker: `discriminator`, `classifier.head`, `*.bn*`,
+    `last_layer`. See [local parameters](together.md#local-parameters)."""
+    init_from: Private[Text | None] = None
+    """A run folder, a checkpoint or its `model.safetensors`, whose weights initialise a new run. See [more
+    data](data.md#more-data)."""
     loss: Literal["non_saturating", "least_squares", "hinge", "wasserstein_gp"] = "non_saturating"
+    """The adversarial loss."""
     regularisation: Regularisation = Regularisation()
     optimiser: Optimiser = Optimiser()
     mode: Mode = PartialExchange()
+    """How the workers train together. `name` may also be a [library](library.md) or a custom algorithm."""
     bus: Bus = Bus()
     security: Security = Security()
     privacy: Privacy = Privacy()
@@ -122,7 +143,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         """Why the workers can take no sum over all sites before they train; "" where they can, or train alone."""
         if isinstance(self.mode, AtTheEnd):
             return "mode.name: in this mode the workers train alone until the end, and take no sum over all sites"
-        if isinstance(self.mode, Gossip) and not isinstance(self.mode.noise, NoNoise):
+        if self.mode.traits.has_noise:
             return "mode.noise: no noise would protect the sum over all sites"
         return ""
 
@@ -159,7 +180,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     @property
     def has_own_batch_size(self) -> bool:
         """Whether each worker may choose its batch size; not where workers judge each other's batches."""
-        return not self.deals_samples and not isinstance(self.mode, MultiDiscriminator | Cellular)
+        return not self.deals_samples and not self.mode.traits.uses_peer_discriminators
 
     def of_run(self, folder: Path) -> Experiment:
         """The settings with which the run, or the worker, of this folder reads its data."""
@@ -255,7 +276,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         for key, is_set in needs_classes.items():
             if is_set and not self.conditional:
                 raise SettingsError(f"{key}: needs a GAN with classes; set conditional: true, or leave it out")
-        if self.regularisation.reconstruction and isinstance(mode, MultiDiscriminator | Cellular):
+        if self.regularisation.reconstruction and mode.traits.uses_peer_discriminators:
             raise SettingsError(
                 f"regularisation.reconstruction: in mode {mode.__struct_config__.tag} the generator learns from "
                 "discriminators alone; set it to 0, or choose another mode"
@@ -265,7 +286,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
                 "regularisation.warm_start: these batches train by reconstruction alone; set "
                 "regularisation.reconstruction too, or leave it out"
             )
-        if self.class_statistics and isinstance(mode, Cellular):
+        if self.class_statistics and mode.traits.evolves:
             raise SettingsError("class_statistics: cellular trains all classes in every batch; leave it out")
 
     def _check_training(self) -> None:
@@ -275,23 +296,23 @@ class Experiment(Settings, frozen=True, kw_only=True):
             raise SettingsError(f"optimiser.warm_up: {warm_up} steps, but the run ends after {self.run.steps}")
         if self.run.patience and not self.run.evaluate_every:
             raise SettingsError("run.patience: counts evaluations, and run.evaluate_every is 0; set it above 0")
-        has_noise = isinstance(self.mode, Gossip) and not isinstance(self.mode.noise, NoNoise)
-        if self.run.patience and (has_noise or isinstance(self.mode, Cellular | AtTheEnd)):
+        has_noise = self.mode.traits.has_noise
+        if self.run.patience and (has_noise or self.mode.traits.evolves or self.mode.traits.exchanges_at_end):
             why = "with mode.noise no figure leaves" if has_noise else "in this mode the workers have no common model"
             raise SettingsError(f"run.patience: the workers cannot agree on an early end, because {why}; leave it out")
-        if self.keep_local and isinstance(self.mode, Cellular | OneShot):
+        if self.keep_local and (self.mode.traits.evolves or self.mode.traits.distils):
             raise SettingsError(
                 f"keep_local: mode {self.mode.__struct_config__.tag} sends whole networks and averages none; "
                 "leave it out, or choose a mode that averages"
             )
-        if self.optimiser.accumulate > 1 and isinstance(self.mode, MultiDiscriminator | Cellular):
+        if self.optimiser.accumulate > 1 and self.mode.traits.uses_peer_discriminators:
             raise SettingsError(
                 f"optimiser.accumulate: mode {self.mode.__struct_config__.tag} takes a step for each batch; leave it "
                 "out, or choose another mode"
             )
-        if isinstance(self.mode, Cellular) and self.optimiser.lr_scale != 1:
+        if self.mode.traits.evolves and self.optimiser.lr_scale != 1:
             raise SettingsError("optimiser.lr_scale: cellular chooses each GAN's learning rates itself; leave it out")
-        if isinstance(self.mode, Cellular) and (warm_up or self.optimiser.schedule):
+        if self.mode.traits.evolves and (warm_up or self.optimiser.schedule):
             raise SettingsError(
                 "optimiser.schedule: cellular chooses each GAN's learning rates by itself; leave it out"
             )

@@ -7,70 +7,96 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Settings, Weight, Width
+from degan.settings.schema.base import Added, Fraction, Natural, Positive, Rate, Settings, Weight, Width
 
 HUB_NAME = r"^[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}\Z"
 RESNET = "timm/resnet18.a1_in1k"
+
+Latent = Width
+"""Dimension of the latent vector."""
+ImageSize = Annotated[int, msgspec.Meta(ge=4, le=256)]
+"""Height and width in pixels. Other images are cropped and resized."""
+CustomImageSize = Annotated[int, msgspec.Meta(ge=4, le=1024)]
+"""Height and width in pixels of the images of built-in datasets. Custom data keeps its size."""
+Features = Annotated[str, msgspec.Meta(pattern=HUB_NAME)]
+"""The frozen ResNet-18, by its name on the Hugging Face hub."""
 
 
 class Lsgan(Settings, frozen=True, tag_field="name", tag="lsgan"):
     """FeGAN's LSGAN: dense to 128 maps, two up-sampling convolutions; 1,049,729 + 98,113 values on MNIST."""
 
-    latent: Width = 100
+    latent: Latent = 100
     image_size: Literal[32, 64] = 32
+    """Height and width in pixels. Other images are cropped and resized."""
     norm_eps: Rate = 0.8
+    """Epsilon of the BatchNorm layers; the released FeGAN code has this large one."""
 
 
 class Dcgan(Settings, frozen=True, tag_field="name", tag="dcgan"):
     """Transposed-convolution DCGAN; `width` is the number of maps at the largest resolution."""
 
-    latent: Width = 64
+    latent: Latent = 64
     width: Width = 32
+    """Feature maps at the largest resolution. Deeper layers have multiples of it."""
     image_size: Literal[32, 64] = 32
+    """Height and width in pixels. Other images are cropped and resized."""
 
 
 class Mlp(Settings, frozen=True, tag_field="name", tag="mlp"):
     """Lipizzaner's four-layer MLP; also the model for two-dimensional points."""
 
-    latent: Width = 64
+    latent: Latent = 64
     hidden: Width = 256
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=256)] = 28
+    """Units in each hidden layer."""
+    image_size: ImageSize = 28
 
 
 class Degan(Settings, frozen=True, tag_field="name", tag="degan"):
     """The DEGAN paper's convolutional pair for 28 x 28 images, with its biases and BatchNorm trained."""
 
-    latent: Width = 100
+    latent: Latent = 100
     image_size: Literal[28] = 28
+    """Height and width in pixels. Other images are cropped and resized."""
 
 
 class ResnetGan(Settings, frozen=True, tag_field="name", tag="resnet"):
     """SNGAN's residual pair; `width` is the number of maps at the largest resolution."""
 
-    latent: Width = 128
+    latent: Latent = 128
     width: Width = 64
+    """Feature maps at the largest resolution. With 32 pixels all layers have as many."""
     image_size: Literal[32, 64, 128] = 32
+    """Height and width in pixels. Other images are cropped and resized."""
 
 
 class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
     """A discriminator on frozen pretrained features, and FastGAN's generator; for few images and small machines."""
 
-    latent: Width = 64
+    latent: Latent = 64
     width: Width = 16
+    """The generator's feature maps at 32 pixels."""
     head_width: Width = 64
+    """Feature maps of each of the discriminator's three heads."""
     image_size: Literal[32, 64, 128, 256] = 32
-    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
-    pixel_head: Annotated[int, msgspec.Meta(ge=0, le=100)] = 0
-    class_gain: Rate = 1.0
+    """Height and width in pixels. Other images are cropped and resized."""
+    features: Features = RESNET
+    pixel_head: Added[Annotated[int, msgspec.Meta(ge=0, le=100)]] = 0
+    """Weight of an extra head on the pixels, which sees colour and class. The other heads together have weight 1. 0
+    disables it."""
+    class_gain: Added[Rate] = 1.0
+    """The generator's gains and biases of each class learn this many times faster."""
 
 
 class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
     """A generator from eight noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
 
     image_size: Literal[32] = 32
-    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    """Height and width in pixels. Other images are cropped and resized."""
+    features: Features = RESNET
     symmetry: Literal["none", "mirror", "dihedral"] = "none"
+    """`mirror` if left and right change no class; `dihedral` if no flip or quarter turn does."""
     refine_steps: Annotated[int, msgspec.Meta(ge=0, le=2000)] = 200
+    """The steps in which the leader trains the layers that sharpen the shapes."""
 
     @property
     def latent(self) -> int:
@@ -81,65 +107,77 @@ class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
 class OwnModel(Settings, frozen=True, tag_field="name", tag="own"):
     """Your own generator and discriminator; see [custom models](own-code.md)."""
 
-    latent: Width = 64
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=1024)] = 32
+    latent: Latent = 64
+    image_size: CustomImageSize = 32
 
 
 class GnLenet(Settings, frozen=True, tag_field="name", tag="gn_lenet"):
     """decentralizepy's GN-LeNet: three 5 x 5 convolutions with GroupNorm and one dense layer."""
 
     image_size: Annotated[int, msgspec.Meta(ge=8, le=256)] = 28
+    """Height and width in pixels. Other images are cropped and resized."""
 
 
 class Cnn(Settings, frozen=True, tag_field="name", tag="cnn"):
     """LEAF's network for FEMNIST: two 5 x 5 convolutions and two dense layers; 1,690,046 values there."""
 
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=256)] = 28
+    image_size: ImageSize = 28
 
 
 class Resnet(Settings, frozen=True, tag_field="name", tag="resnet"):
     """A residual network for small images; its first stage has `width` maps. ResNet-18 has depth 18 and width 64."""
 
     depth: Literal[8, 10, 14, 18, 20, 32, 34, 44, 56] = 8
+    """Layers, in three stages of equal length; 10, 18 and 34 have four stages."""
     # With 4 maps the CPU's convolutions of torch 2.14 (oneDNN) write beyond their memory.
     width: Annotated[int, msgspec.Meta(ge=8, le=1024, multiple_of=8)] = 16
+    """Feature maps of the first stage. Each later stage has twice as many as the one before."""
     norm: Literal["group", "batch"] = "group"
+    """GroupNorm, or BatchNorm, whose running statistics are averaged at sync points."""
     image_size: Annotated[int, msgspec.Meta(ge=8, le=256)] = 32
+    """Height and width in pixels. Other images are cropped and resized."""
 
 
 class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
     """A linear discriminant on the features of a pretrained ResNet-18, from one sum over all sites."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
+    """Height and width in pixels. Other images are cropped and resized."""
     features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    """The name on huggingface.co of a ResNet-18 with torchvision's parameter names."""
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
+    """How far the covariance is moved towards a multiple of the identity."""
     fine_tune: bool = False
+    """Train the whole network on from the discriminant, for `run.steps` steps. `optimiser.lr` defaults to 1e-5."""
 
 
 class PrivateClassifier(Settings, frozen=True, tag_field="name", tag="private"):
     """A dense layer on pretrained features from noisy sums; see [an epsilon for each patient](epsilon.md)."""
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
-    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    """Height and width in pixels. Other images are cropped and resized."""
+    features: Features = RESNET
 
 
 class MlpClassifier(Settings, frozen=True, tag_field="name", tag="mlp"):
     """Two dense layers; also the classifier for two-dimensional points."""
 
     hidden: Width = 256
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=256)] = 28
+    """Units in the hidden layer."""
+    image_size: ImageSize = 28
 
 
 class Logistic(Settings, frozen=True, tag_field="name", tag="logistic"):
     """Logistic regression: one dense layer; also for two-dimensional points."""
 
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=256)] = 28
+    image_size: ImageSize = 28
 
 
 class MatrixFactorisation(Settings, frozen=True, tag_field="name", tag="matrix_factorisation"):
     """Ratings as the product of a user's and a film's factors, with a bias for each; for `movielens`."""
 
     factors: Width = 20
+    """Latent factors per user and per film."""
 
     @property
     def image_size(self) -> int:
@@ -150,13 +188,13 @@ class MatrixFactorisation(Settings, frozen=True, tag_field="name", tag="matrix_f
 class OwnClassifier(Settings, frozen=True, tag_field="name", tag="own"):
     """Your own classifier; see [custom models](own-code.md)."""
 
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=1024)] = 32
+    image_size: CustomImageSize = 32
 
 
 class OwnTask(Settings, frozen=True, tag_field="name", tag="task"):
     """Your own model with its loss; see [custom models](own-code.md)."""
 
-    image_size: Annotated[int, msgspec.Meta(ge=4, le=1024)] = 32
+    image_size: CustomImageSize = 32
 
 
 class OwnScript(Settings, frozen=True, tag_field="name", tag="script"):
@@ -192,19 +230,36 @@ class Optimiser(Settings, frozen=True):
     """
 
     algorithm: Literal["adam", "adamw", "sgd"] = "adam"
+    """The optimiser of every network, unless [your code](own-code.md) has one."""
     lr: Rate = 1e-3
+    """Learning rate of a classifier or a custom model."""
     generator_lr: Rate = 2e-4
+    """Learning rate of the generator."""
     discriminator_lr: Rate = 2e-4
+    """Learning rate of the discriminator."""
     betas: tuple[Fraction, Fraction] = (0.5, 0.999)
+    """Adam's decay rates of the first and the second moment."""
     ema_decay: Fraction = 0.999
+    """Decay of the EMA of the generator's weights. Evaluations and samples use the EMA."""
     schedule: Literal["linear", "cosine", "late_linear"] | None = None
+    """How the learning rates decay to zero by the last step: `linear`, `cosine`, or `late_linear`, which holds them for
+    the first half. `null` keeps them constant."""
     warm_up: Natural = 0
+    """Steps of learning rate warm-up."""
     clip: Weight = 0.0
+    """Clips each network's gradient to this norm at each worker. 0: no clipping."""
     mixed_precision: bool | Literal["bfloat16", "float16"] = False
-    accumulate: Positive = 1
-    weight_decay: Weight | None = None
-    momentum: Fraction = 0.0
-    lr_scale: Rate = 1.0
+    """The forward passes and the loss run under autocast; the weights stay float32. `true` is `bfloat16` where the
+    device has it, else `float16`, with loss scaling. See [GPUs](gpu.md#memory-and-precision)."""
+    accumulate: Added[Positive] = 1
+    """Batches of `data.batch_size` in one step, which applies the mean of their gradients. Not in `multi_discriminator`
+    and `cellular`."""
+    weight_decay: Added[Weight | None] = None
+    """As in `torch.optim`, also its default: 0.01 for `adamw`, else 0."""
+    momentum: Added[Fraction] = 0.0
+    """The momentum of `sgd`."""
+    lr_scale: Added[Rate] = 1.0
+    """A factor on all learning rates, also those of your own optimiser."""
 
     @property
     def decay(self) -> float:
@@ -224,10 +279,21 @@ class Regularisation(Settings, frozen=True):
     """Penalties and bounds for the discriminator, augmentation, and the generator's reconstruction loss."""
 
     r1_gamma: Weight = 0.0
+    """Weight of the R1 penalty at the real samples. 0 switches it off."""
     r1_every: Annotated[int, msgspec.Meta(ge=0, le=10**6)] = 0
+    """Take the R1 penalty in one random step of N, with N times its weight (lazy regularisation). 0: every step."""
     gradient_penalty: Weight = 10.0
+    """Weight of the gradient penalty. Only `wasserstein_gp` uses it."""
     weight_clip: Weight = 0.0
+    """After each of its steps every weight of the discriminator is clipped to this size. 0: no clipping. Only for
+    `wasserstein_gp`."""
     spectral_norm: bool = False
+    """Divide each weight matrix of the discriminator by its largest singular value."""
     augment: tuple[Literal["color", "translation", "cutout"], ...] = ()
-    reconstruction: Weight = 0.0
-    warm_start: Natural = 0
+    """Differentiable augmentation of the discriminator's inputs: a list of `color`, `translation` and `cutout`. The
+    generator's gradient flows through it. It helps with small datasets."""
+    reconstruction: Added[Weight] = 0.0
+    """Weight of the generator's loss for reconstructing each real image from a closed-form latent. 0: off. See [the
+    recipe](together.md#the-recipe)."""
+    warm_start: Added[Natural] = 0
+    """This many initial batches per worker train the generator by reconstruction alone, at a third of the cost."""

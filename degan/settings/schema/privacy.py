@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Positive, Settings
+from degan.settings.schema.base import Added, Positive, Private, Settings
 
 # In a sum of two, each site would learn the other's term.
 LEAST_SITES = 3
@@ -20,15 +20,25 @@ Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
 class Privacy(Settings, frozen=True):
     """What a site hides from the other sites."""
 
-    secure_sum: Annotated[int, msgspec.Meta(ge=LEAST_SITES, le=MOST_SITES)] | Literal["all"] | None = None
-    change_range: Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)] = 8.0
-    value_range: Annotated[float, msgspec.Meta(ge=1, le=1e18)] = 2.0**30
-    identities: tuple[Fingerprint, ...] = ()
-    epsilon: Epsilon | None = None
-    delta: Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)] = 1e-5
-    budget: Epsilon | None = None
-    colluders: Positive | None = None
-    tick_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.2
+    secure_sum: Added[Annotated[int, msgspec.Meta(ge=LEAST_SITES, le=MOST_SITES)] | Literal["all"] | None] = None
+    """Hide each site's update in a [secure sum](secure-sum.md) of at least this many sites, or of `all`."""
+    change_range: Added[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
+    """The largest change of a parameter in a round that the secure sum takes."""
+    value_range: Added[Annotated[float, msgspec.Meta(ge=1, le=1e18)]] = 2.0**30
+    """The same for buffers, and for the other vectors of an algorithm."""
+    identities: Private[tuple[Fingerprint, ...]] = ()
+    """Fingerprints of the other sites' [identities](secure-sum.md#identities) that this site accepts. With none, it
+    pins each on first sight."""
+    epsilon: Added[Epsilon | None] = None
+    """What a [private recipe](epsilon.md) spends on each patient; smaller is more private."""
+    delta: Added[Annotated[float, msgspec.Meta(ge=1e-15, le=0.01)]] = 1e-5
+    """The probability with which epsilon may fail; keep it well below 1 / the number of patients."""
+    budget: Private[Epsilon | None] = None
+    """The most that all runs may spend on this site's data; without a value `epsilon`."""
+    colluders: Added[Positive | None] = None
+    """With a secure sum, the sites share the noise, which then protects against so many of them."""
+    tick_s: Private[Annotated[float, msgspec.Meta(ge=0, le=3600)]] = 0.2
+    """An answer waits for the next multiple of this time, which hides how long the site has computed."""
 
     @property
     def has_secure_sum(self) -> bool:

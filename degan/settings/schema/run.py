@@ -6,28 +6,55 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.settings.schema.base import Natural, Positive, Settings
+from degan.settings.schema.base import Added, Natural, Positive, Private, Settings
 
 
 class Run(Settings, frozen=True):
     """How long a run is, and how often a worker writes something. An interval of 0 means never."""
 
     steps: Positive = 2000
-    log_every: Positive = 10
-    log: tuple[Literal["tensorboard", "wandb", "mlflow"], ...] = ()
+    """Steps of the run. In the modes with a leader a step is a round, and in cellular a generation."""
+    log_every: Private[Positive] = 10
+    """Steps between two lines of `stats.jsonl`."""
+    log: Private[tuple[Literal["tensorboard", "wandb", "mlflow"], ...]] = ()
+    """Trackers that also receive metrics and images: a list of `tensorboard`, `wandb` (offline) and `mlflow`. Each is
+    an extra: `pip install 'degan[tensorboard]'`."""
     evaluate_every: Natural = 500
+    """Steps between two evaluations."""
     evaluate_samples: Annotated[int, msgspec.Meta(ge=64, le=2**63 - 1)] | None = None
-    evaluate_batch_size: Positive | None = None
+    """Samples per evaluation. Without a value: 5,000 of a generator, 500 with `fd_dinov2`, and the whole test set for a
+    classifier."""
+    evaluate_batch_size: Private[Positive | None] = None
+    """Batch size of the evaluation. Without a value: `data.batch_size`, and up to 256 for a GAN. It changes no metric,
+    and each site decides for itself."""
     metrics: tuple[Literal["kid", "precision_recall", "density_cover", "fd_dinov2", "utility"], ...] = ()
+    """More metrics beside the classifier distance: a list of `kid`, `precision_recall` and `density_cover`. They take
+    some seconds for 5,000 samples. `fd_dinov2` is [the distance to trust](gans.md#a-distance-to-trust).
+    [`utility`](verdict.md) is the accuracy of a small classifier that is trained on a conditional GAN's samples; it
+    selects the best checkpoint."""
     snapshot_every: Natural = 500
+    """Steps between sample grids."""
     checkpoint_every: Natural | None = None
+    """Steps between two checkpoints. Without a value: `snapshot_every`."""
     keep_checkpoints: Positive = 3
+    """How many recent checkpoints to keep."""
     keep_best: bool = True
-    patience: Positive | None = None
-    record: bool = False
-    baseline: bool = False
-    personal: bool = False
-    share_verdict: bool = False
+    """Also keep the checkpoint of [the best round](evaluation.md#the-best-round)."""
+    patience: Added[Positive | None] = None
+    """End the run after this many evaluations without a better [validation figure](evaluation.md#the-best-round).
+    Without a value: never."""
+    record: Private[bool] = False
+    """Whether each worker records what leaves it (`wN/sent.jsonl`), and sends nothing that it cannot record. `degan
+    record RUN` shows the record."""
+    baseline: Private[bool] = False
+    """After the last step each worker computes [its verdict](verdict.md): its metric alone and together, on its own
+    held-out data. Each site decides for itself. On by default where `data.root` is a list."""
+    personal: Private[bool] = False
+    """After the last step each worker chooses [a personal model](verdict.md#the-personal-model) on its validation data,
+    and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."""
+    share_verdict: Private[bool] = False
+    """In a [study](study.md#the-leader), each site computes its verdict and sends it for the leader's table. A site can
+    turn this off, but not on."""
 
     @property
     def has_verdict(self) -> bool:

@@ -6,12 +6,15 @@ from typing import Annotated
 
 import msgspec
 
-from degan.settings.schema.base import Settings
+from degan.settings.schema.base import Added, Private, Settings
 
 
 class Script(Settings, frozen=True):
     """How `--script` runs your training script."""
 
-    arguments: tuple[str, ...] = ()
-    ranks: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
-    sets_steps: bool = False
+    arguments: Added[tuple[str, ...]] = ()
+    """The script's arguments, the same at all sites. The words after `--` set them."""
+    ranks: Private[Annotated[int, msgspec.Meta(ge=1, le=1024)]] = 1
+    """Processes of the script at this site, started as `torchrun` would; together they are one worker."""
+    sets_steps: Private[bool] = False
+    """Whether the script's `rounds=` replaces `run.steps`. It is on unless you set `run.steps`."""

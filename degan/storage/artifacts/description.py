@@ -29,7 +29,6 @@ from degan.models.evaluating import unchanged, where_built
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
-from degan.settings.schema.modes.one_shot import OneShot
 from degan.settings.security import STORED_STUDY
 from degan.storage.runs import model_names, named_classes, sites
 from degan.storage.runs.folder import DATA, SHARDS
@@ -160,7 +159,7 @@ def of_checkpoint(
     if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):
         kind = "generator" if settings.classifier is None else "recommender"
     # A checkpoint of one_shot is a teacher.
-    is_teacher = isinstance(settings.mode, OneShot) and training.model in (None, "best") and not is_organiser
+    is_teacher = settings.mode.traits.distils and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
     # A warm start may have brought the other classes along.
     has_gaps = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon

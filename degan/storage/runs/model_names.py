@@ -18,9 +18,6 @@ from typing import Any, Literal, get_args
 
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.cellular import Cellular
-from degan.settings.schema.modes.local import Local
-from degan.settings.schema.modes.one_shot import OneShot
 
 Name = Literal["joint", "best", "personal", "alone", "mixture", "student"]
 NAMES: tuple[Name, ...] = get_args(Name)
@@ -58,20 +55,20 @@ def of_arguments(model: str | None, best: bool = False) -> Name | None:
 
 def usual(settings: Experiment) -> Name | None:
     """The model that a user means without a name; the checkpoints of one_shot hold only a teacher."""
-    return "student" if isinstance(settings.mode, OneShot) else None
+    return "student" if settings.mode.traits.distils else None
 
 
 def trains_alone(settings: Experiment) -> bool:
     """Whether no worker has a peer, so that its final model is also its lone and its personal one."""
-    return settings.workers == 1 or isinstance(settings.mode, Local)
+    return settings.workers == 1 or settings.mode.traits.trains_alone
 
 
 def resolved(settings: Experiment, name: Name | None) -> Name | None:
     """The name under which a run stores a model; None for its newest checkpoint. Raises UsageError: it has none."""
-    if name == "joint" and isinstance(settings.mode, Local) and settings.workers > 1:
+    if name == "joint" and settings.mode.traits.trains_alone and settings.workers > 1:
         raise UsageError("the local mode has no joint model, because its workers train alone; use --model alone")
     if name == "joint":
-        return "mixture" if isinstance(settings.mode, Cellular) else usual(settings)
-    if name == "student" and not isinstance(settings.mode, OneShot):
+        return "mixture" if settings.mode.traits.evolves else usual(settings)
+    if name == "student" and not settings.mode.traits.distils:
         raise UsageError("only a run with mode.name: one_shot has a student; use --model joint")
     return None if name in OWN and trains_alone(settings) else name

@@ -40,7 +40,7 @@ from degan.settings.schema.models import (
 from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.modes.gossip import Gossip, NoNoise
+from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
@@ -113,8 +113,7 @@ class Kind:
 
 
 def has_noise(settings: Experiment) -> bool:
-    # An algorithm that does not gossip may have a setting of its own with this name.
-    return settings.has_epsilon or isinstance(settings.mode, Gossip) and not isinstance(settings.mode.noise, NoNoise)
+    return settings.has_epsilon or settings.mode.traits.has_noise
 
 
 def _is_secure(settings: Experiment) -> bool:
@@ -126,7 +125,7 @@ def _in(*modes: Any) -> Callable[[Experiment], bool]:
 
 
 def _has_peers(settings: Experiment) -> bool:
-    return not isinstance(settings.mode, Local)
+    return not settings.mode.traits.trains_alone
 
 
 def _is_site(settings: Experiment) -> bool:
@@ -140,14 +139,14 @@ def _is_custom(settings: Experiment) -> bool:
 
 
 def _may_ask(settings: Experiment) -> bool:
-    return isinstance(settings.mode, MultiDiscriminator) or isinstance(settings.mode, InRounds) and _is_custom(settings)
+    return settings.mode.traits.keeps_discriminators or settings.mode.traits.has_rounds and _is_custom(settings)
 
 
 def _may_swap(settings: Experiment) -> bool:
     mode = settings.mode
     if isinstance(mode, MultiDiscriminator):
         return mode.swap_every != 0 and not mode.own_classes and not _is_local(settings, "discriminator")
-    return isinstance(mode, InRounds) and _is_custom(settings)
+    return mode.traits.has_rounds and _is_custom(settings)
 
 
 def _sends_samples(settings: Experiment) -> bool:
@@ -226,7 +225,7 @@ def _trained(settings: Experiment) -> list[str]:
         return [f"sums over its images, clipped for each patient and noised ({sums})"]
     if _is_custom(settings):
         return [f"the vectors that the algorithm {mode.algorithm} computes from its training ({networks})"]
-    if isinstance(mode, PartialExchange) and mode.exchange == "gradients":
+    if mode.traits.exchanges_gradients:
         return [f"the gradients of its training ({networks})"]
     if isinstance(mode, MultiDiscriminator):
         shown = ", which show the classes that it holds" if mode.own_classes else ""
@@ -262,9 +261,9 @@ def _report(settings: Experiment) -> list[str]:
 
 
 def _shared(settings: Experiment) -> list[str]:
-    if isinstance(settings.mode, Gossip):
+    if settings.mode.traits.gossips:
         return _trained(settings)
-    networks = "generator" if isinstance(settings.mode, MultiDiscriminator) else _networks(settings)
+    networks = "generator" if settings.mode.traits.keeps_discriminators else _networks(settings)
     return [f"the shared model ({networks}), when it leads the rounds or a new leader asks for it"]
 
 
@@ -299,7 +298,7 @@ def _may_sum(settings: Experiment) -> bool:
 
 
 def _sums(settings: Experiment) -> list[str]:
-    passed_on = "; the total of all sites" + ", and the sums of other sites" * isinstance(settings.mode, Gossip)
+    passed_on = "; the total of all sites" + ", and the sums of other sites" * settings.mode.traits.gossips
     if isinstance(settings.classifier, Pretrained):
         return [
             "once, how many images of each class it has, the sum of their pretrained features by class, and the second "
@@ -317,26 +316,22 @@ def _leaves_final(settings: Experiment) -> bool:
     has_student = isinstance(mode, OneShot) and _is_site(settings) and not mode.student.own_data
     # A cell without a neighbourhood shows its networks to nobody.
     has_cell = isinstance(mode, Cellular) and _is_site(settings) and mode.neighbourhood != "none"
-    has_model = has_student or has_cell or isinstance(mode, PartialExchange | Gossip | InRounds)
+    has_model = has_student or has_cell or mode.traits.averages
     return has_model and settings.bus.keep_result_h > 0
 
 
 def _chooses_together(settings: Experiment) -> bool:
     """Whether the workers may choose a common best round; a site may have a validation part that no setting names."""
     may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in OF_SITES
-    return (
-        isinstance(settings.mode, PartialExchange | Gossip | InRounds)
-        and may_validate
-        and settings.run.evaluate_every > 0
-    )
+    return settings.mode.traits.averages and may_validate and settings.run.evaluate_every > 0
 
 
 def _final(settings: Experiment) -> list[str]:
     if settings.is_script:
         return [f"the final model ({_networks(settings)}) with the names and shapes of its tensors, for the organiser"]
-    if isinstance(settings.mode, OneShot):
+    if settings.mode.traits.distils:
         return ["the student, if it trains one, for the leader of the study"]
-    if isinstance(settings.mode, Cellular):
+    if settings.mode.traits.evolves:
         return ["its final generator and discriminator, for the leader of the study"]
     return [f"the final model ({_networks(settings)}), for workers that are away at the end"]
 

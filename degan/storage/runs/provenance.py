@@ -24,7 +24,6 @@ import msgspec
 
 import degan.settings
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import InRounds
 from degan.storage.runs.verdict import Count
 
 # The board of the final model.
@@ -204,7 +203,7 @@ def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, 
 
 def has_one_model(settings: Experiment) -> bool:
     """Whether all workers end with bitwise the same weights. A custom algorithm may keep some of them personal."""
-    return isinstance(settings.mode, InRounds) and not settings.mode.is_own
+    return settings.mode.traits.has_rounds and not settings.mode.is_own
 
 
 class Vote(NamedTuple):

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from degan.settings.schema.data import POINTS
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.local import Local
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.records import Records, Worker, number
 
@@ -168,7 +167,7 @@ def _may_lack_classes(worker: Worker, settings: Experiment) -> bool:
 
 
 def _has_peers(settings: Experiment) -> bool:
-    return settings.workers > 1 and not isinstance(settings.mode, Local)
+    return settings.workers > 1 and not settings.mode.traits.trains_alone
 
 
 def _batches(step: int, images: float | None, settings: Experiment) -> float:

@@ -9,6 +9,7 @@ import pytest
 
 from config import UsageError
 from degan.storage.runs.lines import read_lines
+from degan.utils.logs import Log
 from launch.commands import main
 from launch.hosts import places, run, ssh
 from tests.launch.hosts.test_shells import shells  # noqa: F401
@@ -55,7 +56,7 @@ def test_real_images_of_own_data_come_only_when_asked_for(tmp_path, host, capsys
 def test_of_a_finished_run_only_the_real_images_stay_on_the_host(tmp_path, host):
     home = run_on(tmp_path, "own")
     host.fetch(str(home / "run"), tmp_path / "copy")
-    run._end(host, {host.target: str(home)}, is_done=True)
+    run._end(host, {host.target: str(home)}, is_done=True, log=Log())
     assert files_in(home) == [f"run/{name}" for name in REAL]
     assert not set(REAL) & set(files_in(tmp_path / "copy"))
 

@@ -210,7 +210,7 @@ def test_a_site_whose_code_fails_is_named_and_a_stopped_one_is_told_its_own_comm
 
 def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, capsys):  # noqa: F811
     study = make()
-    edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, grid: [1, 3]}")
+    edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, grid: [1, 3], neighbourhood: none}")
     study.relay()
     assert main(["report", "study.yaml"]) == 0 and "no final model: in cellular" in capsys.readouterr().out
 

@@ -9,22 +9,22 @@ import numpy as np
 import pytest
 
 from degan.settings.schema.modes import Mode
-from degan.settings.schema.modes.partial_exchange import Codec
+from degan.settings.schema.modes.partial_exchange import PartCodec
 from peers.codecs.register import build
 
 
 def test_the_settings_offer_every_codec_by_the_name_that_builds_it():
     with pytest.raises(ValueError, match="unknown codec 'int4'; there are ") as refused:
         build("int4")
-    assert str(refused.value).partition("there are ")[2].split(", ") == list(get_args(Codec))
-    assert [build(name, shapes=[(8, 9)]).name for name in get_args(Codec)] == list(get_args(Codec))
+    assert str(refused.value).partition("there are ")[2].split(", ") == list(get_args(PartCodec))
+    assert [build(name, shapes=[(8, 9)]).name for name in get_args(PartCodec)] == list(get_args(PartCodec))
 
 
 def test_no_mode_offers_an_unknown_codec():
     fields = [field for mode in get_args(Mode) for field in msgspec.structs.fields(mode) if "codec" in field.name]
     assert len(fields) > 5
     for field in fields:
-        assert set(get_args(field.type)) <= set(get_args(Codec)) and field.default in get_args(field.type)
+        assert set(get_args(field.type)) <= set(get_args(PartCodec)) and field.default in get_args(field.type)
 
 
 @pytest.mark.parametrize(

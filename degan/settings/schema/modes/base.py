@@ -2,24 +2,66 @@
 
 from __future__ import annotations
 
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from degan.errors import SettingsError
 from degan.settings.schema.base import Natural, Settings
-from degan.settings.schema.models import Optimiser
-from degan.settings.schema.run import Run
+
+if TYPE_CHECKING:
+    from degan.settings.schema.experiment import Experiment
+
+FloatCodec = Literal["raw", "float16", "bfloat16"]
+Codec = Literal[FloatCodec, "int8"]
 
 Updates = Literal["simultaneous", "alternating"]
-
-# How several workers' values become one. All but the mean tolerate some byzantine workers.
+"""`simultaneous`: both gradients are taken at the same parameters. `alternating`: the discriminator's step comes first,
+and the generator's gradient is taken against the updated discriminator."""
 Robust = Literal["mean", "clipped_mean", "median", "trimmed_mean", "centered_clip"]
+"""Aggregation of the answers: `mean`, or a robust one. See [Byzantine workers](reliability.md#byzantine-workers)."""
+Byzantine = Natural
+"""`trimmed_mean` drops this many of the largest and of the smallest values of each coordinate."""
+
+
+class Traits(NamedTuple):
+    """What a mode does. An algorithm has the traits of the mode that it derives from.
+
+    Attributes:
+        trains_alone: the workers exchange no weights.
+        has_rounds: a leader asks a cohort in each round, and a step of the run is a round.
+        averages: the workers share one model during training, exactly or approximately.
+        gossips: a worker averages with its neighbours on a graph only.
+        has_noise: noise is added to all weights that leave a worker.
+        exchanges_gradients: the workers apply each other's gradients, and never see each other's weights.
+        exchanges_at_end: the workers train alone, and exchange vectors once, after the last step.
+        distils: the result is a student of the workers' models.
+        evolves: each worker evolves a population of GANs, and the result is a mixture of generators.
+        keeps_discriminators: each worker has its own discriminator for the shared generator.
+    """
+
+    trains_alone: bool = False
+    has_rounds: bool = False
+    averages: bool = False
+    gossips: bool = False
+    has_noise: bool = False
+    exchanges_gradients: bool = False
+    exchanges_at_end: bool = False
+    distils: bool = False
+    evolves: bool = False
+    keeps_discriminators: bool = False
+
+    @property
+    def uses_peer_discriminators(self) -> bool:
+        """Whether a generator learns only from discriminators, those of other workers included, a batch per step."""
+        return self.keeps_discriminators or self.evolves
 
 
 class ModeSettings(Settings, frozen=True, tag_field="name"):
-    """The base of the settings of every mode and algorithm. Each is called as the class that trains with it.
+    """Base of the settings of every mode and algorithm. Each is named after the class that trains with it.
+
+    A custom algorithm cannot have a setting with the name of an attribute, so new capabilities belong in `Traits`.
 
     Attributes:
-        is_own: whether that class is in a person's own code.
+        is_own: whether that class is in user code.
         keep_local: that class's default of the experiment's setting.
         mixes_generators: as that class declares.
     """
@@ -29,37 +71,22 @@ class ModeSettings(Settings, frozen=True, tag_field="name"):
     mixes_generators = False
 
     @property
+    def traits(self) -> Traits:
+        raise NotImplementedError
+
+    @property
     def algorithm(self) -> str:
         """The name of the class that trains with these settings."""
         return type(self).__name__
 
 
-class Rest(Protocol):
-    """The settings outside its own block that a mode's check may read."""
-
-    @property
-    def workers(self) -> int: ...
-
-    @property
-    def run(self) -> Run: ...
-
-    @property
-    def optimiser(self) -> Optimiser: ...
-
-    @property
-    def loss(self) -> str: ...
-
-    @property
-    def classifier(self) -> object | None: ...
-
-
-def check_updates(updates: Updates, rest: Rest) -> None:
+def check_updates(updates: Updates, experiment: Experiment) -> None:
     """Refuse alternating updates where the learner has only one network.
 
     Raises:
         SettingsError: names the key.
     """
-    if updates == "alternating" and rest.classifier is not None:
+    if updates == "alternating" and experiment.classifier is not None:
         raise SettingsError("mode.updates: alternating needs a GAN's two networks, but this is a classifier; remove it")
 
 

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
-
-import msgspec
+from typing import TYPE_CHECKING, Literal
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Settings, Weight
-from degan.settings.schema.modes.base import ModeSettings, Rest, Updates, check_updates
+from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Settings, Share, Weight
+from degan.settings.schema.modes.base import Codec, ModeSettings, Traits, Updates, check_updates
 
-Chance = Annotated[float, msgspec.Meta(gt=0, le=1)]
+if TYPE_CHECKING:
+    from degan.settings.schema.experiment import Experiment
+
+
+Dynamic = bool
+"""Whether the edges are redrawn in each round."""
+GraphSeed = Natural | None
+"""Seed of the edges. Without a value: that of the experiment."""
+NoiseStd = Rate
+"""Standard deviation of the noise in each weight. See [noise](modes/gossip.md#noise)."""
+NoiseClip = Weight
+"""A step's change of the weights is clipped to this norm before the noise is added. 0: no clipping."""
+NoiseSeed = Natural | None
+"""Makes the noise reproducible. Without a value it is unpredictable."""
+SentFraction = Share
+"""Share of the weights that is sent per round."""
 
 
 class Ring(Settings, frozen=True, tag_field="kind", tag="ring"):
@@ -21,6 +34,7 @@ class Torus(Settings, frozen=True, tag_field="kind", tag="torus"):
     """A grid that wraps around, with four neighbours per worker."""
 
     shape: tuple[Positive, Positive] | None = None
+    """Width and height. Without a value: as square as possible."""
 
 
 class Complete(Settings, frozen=True, tag_field="kind", tag="complete"):
@@ -35,25 +49,29 @@ class Regular(Settings, frozen=True, tag_field="kind", tag="regular"):
     """Each worker has `degree` random neighbours."""
 
     degree: Positive = 4
-    dynamic: bool = False
-    seed: Natural | None = None
+    """Neighbours of each worker."""
+    dynamic: Dynamic = False
+    seed: GraphSeed = None
 
 
 class SmallWorld(Settings, frozen=True, tag_field="kind", tag="small_world"):
     """A ring with `degree` neighbours each, of which a share `p` is replaced by random ones."""
 
     degree: Positive = 4
+    """Neighbours of a worker on average, an even number."""
     p: Fraction = 0.1
-    dynamic: bool = False
-    seed: Natural | None = None
+    """Share of the edges that lead to random workers."""
+    dynamic: Dynamic = False
+    seed: GraphSeed = None
 
 
 class ErdosRenyi(Settings, frozen=True, tag_field="kind", tag="erdos_renyi"):
     """Any two workers are neighbours with probability `p`."""
 
-    p: Chance = 0.5
-    dynamic: bool = False
-    seed: Natural | None = None
+    p: Share = 0.5
+    """Probability that two workers are neighbours."""
+    dynamic: Dynamic = False
+    seed: GraphSeed = None
 
 
 class Exponential(Settings, frozen=True, tag_field="kind", tag="exponential"):
@@ -68,13 +86,15 @@ class Epidemic(Settings, frozen=True, tag_field="kind", tag="epidemic"):
     """Each worker sends to `degree` random others in each round."""
 
     degree: Positive = 4
-    seed: Natural | None = None
+    """Workers to which each one sends in a round."""
+    seed: GraphSeed = None
 
 
 class File(Settings, frozen=True, tag_field="kind", tag="file"):
     """The edges are in a file, which has the same path on every host."""
 
     path: str
+    """Edge list or adjacency lists; see [graphs](graphs.md#a-graph-in-a-file)."""
 
 
 Graph = (
@@ -99,34 +119,35 @@ class NoNoise(Settings, frozen=True, tag_field="kind", tag="none"):
 class Gaussian(Settings, frozen=True, tag_field="kind", tag="gaussian"):
     """Each worker adds noise to its weights in each step, before the one round of averaging."""
 
-    std: Rate
-    clip: Weight = 0.0
-    seed: Natural | None = None
+    std: NoiseStd
+    clip: NoiseClip = 0.0
+    seed: NoiseSeed = None
 
 
 class Muffliato(Settings, frozen=True, tag_field="kind", tag="muffliato"):
     """As `gaussian`, but several rounds of averaging may follow, which average the noise away."""
 
-    std: Rate
-    clip: Weight = 0.0
-    seed: Natural | None = None
+    std: NoiseStd
+    clip: NoiseClip = 0.0
+    seed: NoiseSeed = None
 
 
 class Zip(Settings, frozen=True, tag_field="kind", tag="zip"):
     """Each neighbour gets noise of its own, and all noises of a worker cancel in the mean of the network."""
 
-    std: Rate
-    clip: Weight = 0.0
-    seed: Natural | None = None
+    std: NoiseStd
+    clip: NoiseClip = 0.0
+    seed: NoiseSeed = None
     own_noise: bool = False
+    """Whether the worker's own weights get noise as well."""
 
 
 class Anticorrelated(Settings, frozen=True, tag_field="kind", tag="anticorrelated"):
     """Each step adds fresh noise and subtracts the previous step's."""
 
-    std: Rate
-    clip: Weight = 0.0
-    seed: Natural | None = None
+    std: NoiseStd
+    clip: NoiseClip = 0.0
+    seed: NoiseSeed = None
 
 
 Noise = NoNoise | Gaussian | Muffliato | Zip | Anticorrelated
@@ -139,29 +160,31 @@ class Full(Settings, frozen=True, tag_field="kind", tag="full"):
 class TopK(Settings, frozen=True, tag_field="kind", tag="topk"):
     """The share `fraction` of the weights that have changed most since they were last sent."""
 
-    fraction: Chance = 0.1
+    fraction: SentFraction = 0.1
 
 
 class Random(Settings, frozen=True, tag_field="kind", tag="random"):
     """A random share `fraction` of the weights, without their indices."""
 
-    fraction: Chance = 0.1
+    fraction: SentFraction = 0.1
 
 
 class Wavelet(Settings, frozen=True, tag_field="kind", tag="wavelet"):
     """JWINS: the wavelet coefficients that have changed most; each round draws one of the `fractions`."""
 
-    fractions: tuple[Chance, ...] = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 1.0)
+    fractions: tuple[Share, ...] = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 1.0)
+    """Shares of the coefficients to send. Each round draws one of them."""
 
 
 class Choco(Settings, frozen=True, tag_field="kind", tag="choco"):
     """CHOCO-SGD: the largest differences from what the neighbours know. `step_size` is the paper's gamma."""
 
-    fraction: Chance = 0.1
-    step_size: Chance = 0.2
+    fraction: SentFraction = 0.1
+    step_size: Share = 0.2
+    """Consensus step size. Too large a value makes the weights diverge."""
 
 
-Share = Full | TopK | Random | Wavelet | Choco
+Sharing = Full | TopK | Random | Wavelet | Choco
 
 
 class Dropout(Settings, frozen=True):
@@ -171,49 +194,70 @@ class Dropout(Settings, frozen=True):
     """
 
     rate: Fraction = 0.0
+    """Share of the steps in which a worker is absent."""
     correlation: Fraction = 0.0
+    """How much a step resembles the one before. Near 1: rare and long absences."""
 
 
 class Record(Settings, frozen=True):
     """Recordings of what the workers receive, for attacks after the run."""
 
     every: Natural = 0
+    """Steps between two recordings of what the workers receive, for [attacks](attacks.md). 0: none."""
     workers: Positive | Literal["all"] = "all"
+    """Workers that record: all, or a number of them, drawn by the seed."""
 
 
 class Gossip(ModeSettings, frozen=True, tag="gossip"):
     """Each worker trains `local_steps`, then averages its weights with its neighbours', `averaging_rounds` times."""
 
     graph: Graph = Exponential()
+    """Which workers are neighbours; see [graphs](graphs.md)."""
     weights: Literal["metropolis", "uniform"] = "metropolis"
+    """The weight of a neighbour in a worker's average. `metropolis` keeps the mean of all workers on every undirected
+    graph; `uniform` is the plain mean of a worker and its neighbours."""
     local_steps: Positive = 1
+    """Steps on the worker's own shard before its weights are averaged."""
     averaging_rounds: Positive = 1
+    """Rounds of averaging in a step. Each one sends the weights once."""
     gossip: Literal["plain", "chebyshev"] = "plain"
+    """`chebyshev` brings the workers closer together in the same number of rounds. It helps with two or more
+    `averaging_rounds`, and needs a static graph, `slack: 0` and the full `share`."""
     slack: Natural | None = 0
-    share: Share = Full()
-    codec: Literal["raw", "float16", "bfloat16", "int8"] = "raw"
+    """How many rounds old a neighbour's weights may be. 0 takes those of the same round. `null` waits for nobody."""
+    share: Sharing = Full()
+    """Which weights are sent."""
+    codec: Codec = "raw"
+    """Encoding of the weights."""
     noise: Noise = NoNoise()
+    """Noise for [differential privacy](privacy.md)."""
     dropout: Dropout = Dropout()
     record: Record = Record()
     updates: Updates = "simultaneous"
 
-    def check(self, rest: Rest) -> None:
+    @property
+    def traits(self) -> Traits:
+        return Traits(averages=True, gossips=True, has_noise=not isinstance(self.noise, NoNoise))
+
+    def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together. Whether there is such a graph, the mode itself checks.
 
         Raises:
             SettingsError: names the key.
         """
-        check_updates(self.updates, rest)
-        if rest.workers < 2:
+        check_updates(self.updates, experiment)
+        if experiment.workers < 2:
             raise SettingsError(
                 f"mode.name: {self.__struct_config__.tag} needs neighbours; use more workers, or mode.name: local"
             )
-        if self.record.workers != "all" and self.record.workers > rest.workers:
-            raise SettingsError(f"mode.record.workers: {self.record.workers}, and there are {rest.workers} workers")
-        if self.record.every > rest.run.steps:
+        if self.record.workers != "all" and self.record.workers > experiment.workers:
             raise SettingsError(
-                f"mode.record.every: {self.record.every} records nothing, because the run has only {rest.run.steps} "
-                "steps; lower it"
+                f"mode.record.workers: {self.record.workers}, but there are only {experiment.workers} workers"
+            )
+        if self.record.every > experiment.run.steps:
+            raise SettingsError(
+                f"mode.record.every: {self.record.every} records nothing, because the run has only "
+                f"{experiment.run.steps} steps; lower it"
             )
         is_directed = isinstance(self.graph, OnePeerExponential | Epidemic)
         is_dynamic = is_directed or isinstance(self.graph, Regular | SmallWorld | ErdosRenyi) and self.graph.dynamic

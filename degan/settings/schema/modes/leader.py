@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import msgspec
-
 from degan.errors import SettingsError
-from degan.settings.schema.base import Natural, Positive, Seconds, Settings
+from degan.settings.schema.base import Natural, Positive, Seconds, Settings, Share
 
-# Candidates for leader: the first n workers, or these, in this order; without a value the first three.
 Leaders = Positive | list[Natural] | None
-Share = Annotated[float, msgspec.Meta(gt=0, le=1)]
+"""Workers that may lead, in this order: the first n workers, or a list of numbers. Without a value: the first three
+workers, or all where there are fewer; all with `bus.begin_with` or `bus.on_isolation: wait`."""
+Quorum = Share
+"""A round with fewer answers than this share of the workers that were asked is void: it changes nothing."""
 
 
 class Deadline(Settings, frozen=True):
     """How long the leader waits for the answers of a round: from the times of recent rounds, within these bounds."""
 
     floor_s: Seconds = 10.0
+    """The deadline is never shorter."""
     ceiling_s: Seconds = 300.0
+    """The deadline is never longer, apart from the time that the workers train."""
 
 
 def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, workers: int) -> None:

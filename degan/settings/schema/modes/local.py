@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from degan.settings.schema.modes.base import ModeSettings, Rest, Updates, check_updates
+from typing import TYPE_CHECKING
+
+from degan.settings.schema.modes.base import ModeSettings, Traits, Updates, check_updates
+
+if TYPE_CHECKING:
+    from degan.settings.schema.experiment import Experiment
 
 
 class Local(ModeSettings, frozen=True, tag="local"):
@@ -10,6 +15,10 @@ class Local(ModeSettings, frozen=True, tag="local"):
 
     updates: Updates = "simultaneous"
 
-    def check(self, rest: Rest) -> None:
+    @property
+    def traits(self) -> Traits:
+        return Traits(trains_alone=True)
+
+    def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together. Raises SettingsError: names the key."""
-        check_updates(self.updates, rest)
+        check_updates(self.updates, experiment)

@@ -2,63 +2,77 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.schema.base import Natural
-from degan.settings.schema.modes.base import ModeSettings, Rest, Updates, check_trim, check_updates
+from degan.settings.schema.base import Natural, Share
+from degan.settings.schema.modes.base import (
+    Byzantine,
+    Codec,
+    ModeSettings,
+    Traits,
+    Updates,
+    check_trim,
+    check_updates,
+)
 
-Codec = Literal[
-    "raw",
-    "float16",
-    "bfloat16",
-    "int8",
-    "int8_zstd",
-    "topk",
-    "sign",
-    "rank1",
-    "rank2",
-    "rank3",
-    "rank4",
-    "rank6",
-    "rank8",
-    "rank12",
-    "rank16",
-    "rank24",
-    "rank32",
-]
+if TYPE_CHECKING:
+    from degan.settings.schema.experiment import Experiment
+
+
+LowRank = Literal["rank1", "rank2", "rank3", "rank4", "rank6", "rank8", "rank12", "rank16", "rank24", "rank32"]
+PartCodec = Literal[Codec, "int8_zstd", "topk", "sign", LowRank]
 
 
 class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     """DEGAN and Ako: one of `parts` slices of the weights, or of the summed gradient, is sent in each step."""
 
     parts: Annotated[int, msgspec.Meta(ge=1, le=1024)] | Literal["auto"] = 4
+    """Number of slices of the vector; each step sends one. `auto` tunes the number during training."""
     slack: Natural | None = 2
-    codec: Codec = "float16"
-    topk_fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.01
+    """Staleness bound in steps: step t waits until every live peer's clock is at least t - slack. 0 is synchronous.
+    `null` is no bound."""
+    codec: PartCodec = "float16"
+    """Encoding of the values. See [codecs](modes/partial_exchange.md#codecs)."""
+    topk_fraction: Share = 0.01
+    """Share of the values that `topk` sends."""
     rounding: Literal["nearest", "stochastic"] = "nearest"
+    """How `int8` rounds."""
     exchange: Literal["gradients", "parameters"] = "parameters"
+    """What is sent. `parameters`: slices of the weights, which are averaged. `gradients`: slices of the accumulated
+    gradients, which each worker applies."""
     own: Literal["immediate", "delayed"] = "immediate"
+    """When a worker applies its own gradient. `immediate`: at once, at full precision. `delayed`: when and as its peers
+    do, so the replicas stay bitwise equal. `delayed` needs a slack."""
     reduce: Literal["mean", "sum", "clipped_mean", "median", "trimmed_mean", "centered_clip"] = "mean"
-    byzantine: Natural = 1
+    """Aggregation of the workers' updates. `sum` is for gradients only. All others except `mean` are robust; see
+    [Byzantine workers](reliability.md#byzantine-workers)."""
+    byzantine: Byzantine = 1
     updates: Updates = "simultaneous"
+    """`simultaneous`: both gradients are taken at the same parameters. `alternating`: the discriminator's step comes
+    first, and the generator's gradient is taken against the updated discriminator. `alternating` needs `exchange:
+    parameters`."""
 
-    def check(self, rest: Rest) -> None:
+    @property
+    def traits(self) -> Traits:
+        return Traits(averages=True, exchanges_gradients=self.exchange == "gradients")
+
+    def check(self, experiment: Experiment) -> None:
         """Refuse settings that do not fit together.
 
         Raises:
             SettingsError: names the key.
         """
-        check_updates(self.updates, rest)
+        check_updates(self.updates, experiment)
         if self.exchange == "parameters":
             self._check_parameters()
         else:
             self._check_gradients()
         if self.reduce in ("mean", "sum"):
             return
-        check_trim(self.reduce, self.byzantine, rest.workers)
+        check_trim(self.reduce, self.byzantine, experiment.workers)
         if self.slack is None:
             raise SettingsError(
                 f"mode.reduce: {self.reduce} needs all workers' updates within a staleness bound; give "
