@@ -1,12 +1,12 @@
-"""The contract of an algorithm: what a worker does, in the lines of a paper.
+"""The interface for algorithms: a worker's step, written as in a paper.
 
     class DPSGD(OnGraph):                          python -m launch local EXPERIMENT --code my.py --set mode.name=dpsgd
         def step(self):
             self.train()
             self.model = self.exchange(model=self.model).mean("model")
 
-An algorithm never sees a connection, a lease, a deadline, a checkpoint or a goodbye. The class that it derives from
-has all that, for built-in and custom algorithms alike.
+An algorithm never sees a connection, a lease, a deadline, a checkpoint or a shutdown. Its base class handles all of
+these, for built-in and custom algorithms alike.
 
 | derive from | a step is | you write |
 | ----------- | --------- | --------- |
@@ -14,20 +14,20 @@ has all that, for built-in and custom algorithms alike.
 | `OnAll`     | one vector, exchanged with all in parts, under a staleness bound | `step` |
 | `OnGraph`   | local steps, and vectors exchanged with the neighbours | `step` |
 | `OnRounds`  | a round: a leader asks a cohort, which answers | `answer`, `merge` |
-| `OnEnd`     | training alone; after the last step each gives vectors to all | `give`, `finish` |
+| `OnEnd`     | training alone; after the last step each sends vectors to all | `give`, `finish` |
 
 **Settings** are the typed fields of the class: `beta: Fraction = 0.9` is `mode: {name: my_algorithm, beta: 0.9}`, and
 `self.beta`. Those of the base (`graph`, `slack`, `codec`, `fraction`, `local_steps`, ...) are there as well.
 
-**State** is every array and number that `start` puts on `self`, under a name without an underscore in front. It is in
+**State** is every array and number that `start` puts on `self`, under a name without a leading underscore. It is in
 each checkpoint, and a resume restores it exactly. A worker that takes over another one's model begins with what
 `start` makes.
 
-**Vectors** are float32, of one dimension, and have names. Names and sizes are the same in every step. Nobody declares
-them: before the workers meet, the algorithm takes some steps alone, without data, and an error in it is shown. A
-vector with a name may also have integers or booleans, which arrive exactly, whatever the codec is.
+**Vectors** are named, one-dimensional float32 arrays. Names and sizes are the same in every step. They are not
+declared: before the rendezvous the algorithm takes a few steps in a dry run, which also reports its errors. A vector
+with a name may also have integers or booleans, which arrive exactly, whatever the codec is.
 
-**Arrays** that you read are yours: change them or keep them. Arrays that you give are copied, so you may change them
+**Arrays** that you read are yours: change them or keep them. Arrays that you pass are copied, so you may change them
 afterwards. This holds wherever the class is defined. `class Mine(OnAll, zero_copy=True)` gives up the copies for speed.
 A write into a `self.model` that you do not keep changes the networks: `self.model[part] = 0`, or `prune(self.model)`.
 """
@@ -64,7 +64,7 @@ __all__ = [
 ]
 
 Vectors = Mapping[str, np.ndarray]
-# The vector of an offer that always travels, and exact.
+# The vector of an offer that is always sent, and losslessly.
 DETAILS = "details"
 # Called in each local step with the gradient, the weights that it belongs to, and their place in `model`; returns the
 # gradient to apply.
@@ -95,7 +95,7 @@ class Provided(Generic[Value]):
 
 
 class Received(Mapping[int, dict[str, np.ndarray]]):
-    """The vectors that have come, by worker, in order; ours are among them. A dead, late or refused worker is missing.
+    """The received vectors by worker, in order, including our own. Dead, late and rejected workers are absent.
 
     Args:
         vectors: gives the vectors of a worker by name, as new arrays.
@@ -139,9 +139,9 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         return self._sum(terms) if len(terms) > 1 else terms[0].copy()
 
     def flow(self, name: str) -> np.ndarray:
-        """On a graph: what this worker gets of a vector, less what it gives. The flows of all workers sum to zero.
+        """On a graph: this worker's inflow of a vector minus its outflow. The flows of all workers sum to zero.
 
-        With symmetric weights it is `mean` less our own vector. A fault can change the sum; see `repair_steps`.
+        With symmetric weights it is `mean` minus our own vector. A fault can change the sum; see `repair_steps`.
         """
         if self._flow is None:
             raise ValueError("only the result of OnGraph.exchange with vectors by name has flows")
@@ -151,7 +151,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
     def repair_steps(self) -> int:
         """0, except in one step after a fault that has changed the sum of the flows, the same step at all workers.
 
-        A worker that adds its flows up then subtracts its present sum, in equal shares over so many steps.
+        A worker that adds its flows up then subtracts its present sum, in equal shares over this many steps.
         """
         return self._repair_steps()
 
@@ -227,7 +227,7 @@ class AllExchange(Protocol):
         return False
 
     def agree_in_place(self) -> bool:
-        """The same of `OnAll.agree_in_place`."""
+        """The same for `OnAll.agree_in_place`."""
         return False
 
 
@@ -266,19 +266,19 @@ class Algorithm:
     def __init_subclass__(cls, zero_copy: bool = False, **others: Any):
         """With `zero_copy` a class works in the runner's memory; a class that derives from it does not.
 
-        Such a class uses an array only in the method that got it, changes none that it was called with, and leaves
-        alone what it has given or returned. If `merge` takes steps of the optimiser, it returns the trained networks.
+        Such a class uses an array only in the method that got it, changes none that it was called with, and does not
+        modify what it has passed or returned. If `merge` takes steps of the optimiser, it returns the trained networks.
         """
         super().__init_subclass__(**others)
         cls._is_zero_copy = zero_copy
 
     @functools.cached_property
     def random(self) -> np.random.Generator:
-        """Numbers of this worker and step, which a resumed run draws again."""
+        """A random generator seeded by worker and step, so that a resumed run repeats its draws."""
         return np.random.default_rng((self._driver.seed, self.t))
 
     def start(self) -> Any:
-        """Make the arrays that the algorithm keeps; the networks are as they will begin."""
+        """Create the algorithm's state; the networks have their initial weights."""
 
     def step(self) -> None:
         """One step of this worker."""
@@ -314,7 +314,7 @@ class Algorithm:
         return self._training.lr
 
     def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
-        """Take `local_steps` steps on this worker's own data; returns how many, for a weak worker may take fewer.
+        """Take `local_steps` steps on this worker's own data; returns how many, since a straggler may take fewer.
 
         Args:
             on_device: `correct` gets and returns vectors as those of `to_device`, so that none leaves the device.
@@ -339,12 +339,12 @@ class Algorithm:
         return self._training.gradient(same_batch)
 
     def apply(self, gradient: np.ndarray) -> None:
-        """One step of the optimiser with a gradient; one that is not finite is counted and left out."""
+        """One step of the optimiser with a gradient; one that is not finite is counted and skipped."""
         self._training.apply(gradient)
 
     @property
     def networks(self) -> list[str]:
-        """The names of the networks. `ema` is the EMA of the generator's weights, and is what a run shows."""
+        """The names of the networks. `ema` is the generator's EMA, which is used for samples and metrics."""
         return self._training.networks
 
     def network(self, name: str) -> np.ndarray:
@@ -369,16 +369,16 @@ class Algorithm:
 
 
 class OnAll(Algorithm):
-    """Workers that are equals, and exchange one vector with all others, a part of it in each step (`parts`).
+    """Peers that exchange one vector with all others, one part of it in each step (`parts`).
 
-    A step uses one of the methods, once. After the last step one more comes without data, so that nothing is lost:
-    there `train` takes no step, and `gradient` is zeros.
+    A step uses one of the methods, once. An extra step without data follows the last one and flushes pending updates:
+    in it `train` takes no step, and `gradient` is zeros.
     """
 
     _exchange: AllExchange
 
     def combine(self, gradient: np.ndarray) -> np.ndarray:
-        """The mean (or `reduce`) of our gradient and all that has come; each value counts exactly once."""
+        """The mean (or `reduce`) of our gradient and all received ones; each value counts exactly once."""
         with self._driver.exchanging(gradient):
             return self._exchange.combine(gradient)
 
@@ -393,13 +393,13 @@ class OnAll(Algorithm):
             self.model = self.agree(self.model)
 
     def agree(self, model: np.ndarray) -> np.ndarray:
-        """Our model, moved to what the workers agree on. Running statistics are averaged where a run saves or shows."""
+        """Our model, moved to what the workers agree on. Running statistics are averaged at sync points."""
         with self._driver.exchanging(model):
             return self._exchange.agree(model)
 
 
 class OnGraph(Algorithm):
-    """Workers that are equals. Each exchanges vectors with its neighbours on the graph of the settings.
+    """Peers that exchange vectors with their neighbours on the graph of the settings.
 
     Each step has the same number of exchanges, with the same names.
     """
@@ -418,10 +418,10 @@ class OnGraph(Algorithm):
         return self._exchange.degrees()[1]
 
     def exchange(self, each: Callable[[int], Vectors] | None = None, **vectors: np.ndarray) -> Received:
-        """Give vectors to the neighbours, and take theirs of the same exchange, or with a `slack` older ones.
+        """Send vectors to the neighbours and receive theirs: from the same exchange, or older ones with a `slack`.
 
         Args:
-            each: where each gets vectors of its own: called with each neighbour's number, and then with our own.
+            each: for a different message to each neighbour: called with each neighbour's number, and then with our own.
             vectors: by name, for all neighbours.
         """
         with self._driver.exchanging(*vectors.values()):
@@ -431,8 +431,8 @@ class OnGraph(Algorithm):
     def offer(self, **vectors: np.ndarray) -> Received:
         """As `exchange`, for vectors that seldom change, such as the networks of a population.
 
-        A vector that is the same as in the exchange before does not travel again. One called `details` always does, and
-        exact, whatever the codec is: it has numbers that belong to the others, such as learning rates.
+        A vector that is the same as in the exchange before is not sent again. One called `details` is always sent,
+        losslessly with any codec: use it for metadata of the others, such as learning rates.
 
         The workers need not become alike, so one that returns resumes with the networks and the state of its own
         checkpoint, however far the others are by now.
@@ -445,7 +445,7 @@ class OnRounds(Algorithm):
     """A leader and its cohort; without methods of its own an algorithm is FedAvg.
 
     The shared vectors belong to the run: they outlive every leader. One with the name of a network, or `model` for all
-    of them, is what is measured, drawn and saved.
+    of them, is what is evaluated, sampled from and saved.
 
     Where `ask` gives something else than the shared vectors, these do not travel in every round. The workers that may
     lead read them every `standby` rounds, and with them the state of an optimiser that `merge` uses.
@@ -490,10 +490,10 @@ class OnRounds(Algorithm):
 
 
 class OnEnd(Algorithm):
-    """Workers that train alone, and speak once; without methods of its own an algorithm is one-shot averaging.
+    """Workers that train alone and communicate once; by default, one-shot averaging.
 
-    The last exchange has a deadline and a quorum (`deadline_s`, `quorum`). What a worker gives can be read for a day
-    after its end, so workers may end at any time.
+    The last exchange has a deadline and a quorum (`deadline_s`, `quorum`). A worker's vectors stay readable for a day
+    after it ends, so workers may end at any time.
 
     Attributes:
         mixes_generators: set it where `finish` calls `gan.mix`. A conditional generator then records the classes that

@@ -49,16 +49,16 @@ __all__ = ["Run", "RunError", "SyncPoint", "UsageError", "join", "load", "train"
 log = logging.getLogger(__name__)
 
 NETWORKS = "generator", "discriminator", "classifier", "model"
-# The settings of the block `data` that say where a dataset is and what it has.
+# The settings of the block `data` that locate and describe a dataset.
 OF_A_DATASET = (
     *("root", "download", "classes", "channels", "size", "window", "plane", "extra_images", "label_map"),
     *OF_FILES,
 )
-# Copies of more frozen parameters than this would be a run's peak of memory.
+# Above this size, copying the frozen parameters would dominate a run's peak memory.
 LARGE_BASE_BYTES = 50 * 10**6
 # By run folder, the custom networks with which this process has trained or loaded it.
 _NETWORKS_OF: dict[Path, Mapping[str, Any]] = {}
-# The functions with which it has trained there, and which a prediction needs; None for one that it had not.
+# By run folder, the user's functions that prediction needs; None for one that was not given.
 _FUNCTIONS_OF: dict[Path, Mapping[str, Any]] = {}
 # The networks as modules, built at the end of a run. They may be large, so they live only as long as its `Run`.
 _BUILT: weakref.WeakKeyDictionary[Run, Mapping[str, Any]] = weakref.WeakKeyDictionary()
@@ -148,7 +148,7 @@ def train(
     """Train until the last step, and return the run.
 
     Args:
-        experiment: a file, the name of an experiment that comes with degan, or a map with the same keys.
+        experiment: a file, the name of a built-in experiment, or a map with the same keys.
         generator, discriminator, classifier: a class or a function without arguments that gives a `torch.nn.Module`, or
             a module, which then starts with the weights that it has; see `degan.user_code` for the shapes.
         model: any network, in the same forms, which learns by `loss` on the dataset's batches as they are.
@@ -189,7 +189,7 @@ def train(
         else:
             in_process.run_all(settings, folder, resume)
     networks = _NETWORKS_OF[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
-    # Data that is no function of a root reads nothing new, and may be large.
+    # A dataset without a root parameter cannot read new data, and may be large, so it is not kept.
     make = user_code.optional("dataset")
     functions = {"loss": loss, "collate_fn": collate_fn, "dataset": make if make is not None and make.root else None}
     _FUNCTIONS_OF[folder.resolve()] = functions
@@ -266,9 +266,9 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
 
     Args:
         run: the run folder, or a file of `degan export`.
-        worker: whose; None for the lowest that has a checkpoint. For a script's run this or `model=` is your
+        worker: whose model; None for the first that has a checkpoint. For a script's run this or `model=` is your
             network, or a dict of them, which gets the weights in place and is returned.
-        best: of the checkpoint that measured best, instead of the newest.
+        best: load the best checkpoint instead of the newest.
         name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
             `model="personal"` means the same.
         parts: custom networks as given to `train`, where this process has not trained them itself.
@@ -347,7 +347,7 @@ def _values(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings with the own parts in the place of what they name."""
+    """The settings with the user's parts replacing the built-in ones."""
     if ("generator" in parts) != ("discriminator" in parts):
         raise UsageError("a GAN needs both networks: give generator and discriminator")
     if "generator" in parts:
@@ -367,7 +367,7 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
 
 
 def _own_data(data: Mapping[str, Any]) -> dict[str, Any]:
-    """The block `data` for the user's dataset. What describes another one goes; the rest is checked as in a file."""
+    """The block `data` for the user's dataset. Keys that describe a built-in dataset are dropped."""
     of_other = () if data.get("name", "own") == "own" else OF_A_DATASET
     return {**{key: value for key, value in data.items() if key not in of_other}, "name": "own"}
 
@@ -386,7 +386,7 @@ def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> No
 
 
 def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
-    """The settings with the own algorithm as their mode; of another mode's those stay that `--set` keeps."""
+    """The settings with the custom algorithm as their mode; other keys are kept or dropped as by `--set`."""
     mode = values.get("mode") or {}
     for tag, struct in algorithms.items():
         if isinstance(mode, dict):
@@ -397,7 +397,7 @@ def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
 
 
 def _block(before: Any, kept: tuple[str, ...]) -> dict[str, Any]:
-    """The block of a custom network. The settings of a built-in one that it replaces go without a warning."""
+    """The block of a custom network. The settings of a built-in one that it replaces are dropped silently."""
     before = before or {}
     dropped = [key for key in before if key not in (*kept, "name")]
     if dropped and before.get("name", "own") in ("own", "task"):
@@ -468,7 +468,7 @@ def _code_of(parts: Mapping[str, Any]) -> str | None:
         "" for no parts; None for those of a notebook's cell, which only threads can use.
 
     Raises:
-        UsageError: a script has some elsewhere.
+        UsageError: a script defines some of the parts elsewhere.
     """
     if not parts:
         return ""

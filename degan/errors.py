@@ -26,7 +26,7 @@ def without_passwords(text: str) -> str:
 
 
 class UsageError(Exception):
-    """An error in a command line, a file or a setting of a person. The message names the fix.
+    """An error in the user's command line, file or settings. The message names the fix.
 
     The text is printable and has no password of a URL, whatever a file or a command line put into the message.
     """
@@ -37,14 +37,14 @@ class UsageError(Exception):
 
 
 class SettingsError(UsageError):
-    """An experiment file or an override that does not fit. One line that begins with the path of the key."""
+    """An invalid experiment file or override. The message is one line that begins with the key's path."""
 
     def __str__(self) -> str:
         return " ".join(super().__str__().split())
 
 
 class DamagedError(UsageError):
-    """A checkpoint is missing, not whole, or of another version; a file that may not be read is a plain UsageError."""
+    """A checkpoint is missing, incomplete or of another version. An unreadable file is a plain UsageError."""
 
 
 class DataError(UsageError):
@@ -64,7 +64,7 @@ class CacheError(UsageError):
 
 
 class WeightsError(UsageError):
-    """A weights file that a person named is missing or holds another network."""
+    """A weights file that the user named is missing or holds another network."""
 
 
 class RunError(RuntimeError):

@@ -1,4 +1,4 @@
-"""A person's own code in this process: networks, data and a callback, from `--code FILE` or from `degan.train`.
+"""The user's code in this process: networks, data and a callback, from `--code FILE` or from `degan.train`.
 
     def generator():               latents, float32 (batch, latent), to samples, (batch, *sample_shape) in [-1, 1]
     def discriminator():           samples to logits, (batch,) or (batch, 1)
@@ -14,10 +14,9 @@
     def at_sync(point):            called with a `SyncPoint` of each worker
     class Mine(OnGraph):           an algorithm; see `degan.algorithms`
 
-Each function may be a class as well. A network that is an object, and no function or class, starts with the weights
-that it has.
+Each function may be a class as well. A network that is an instance starts from its current weights.
 
-What always holds:
+Invariants:
 
 * An error in this code, `sys.exit` included, is shown with its own traceback, from its first line of this code on.
 * The file, `dataset` and the networks' functions draw the same random numbers in every process and on every host, so a
@@ -78,18 +77,18 @@ SEED = 20261
 SHOWN_CHARACTERS = 80
 # In Python 3.11 two threads that parse at once may fail: "AST constructor recursion depth mismatch".
 PARSING = threading.Lock()
-# The names of a dataset's parameter that wants to know whether the part is for training.
+# Names of a `dataset` parameter that is true for the training part.
 BOOLEAN_PARTS = "train", "is_train", "training"
-# The names of its parameter that gets `data.root`.
+# Names of the parameter that receives `data.root`.
 ROOTS = "root", "data_root", "root_dir", "data_dir"
-# The names of the part's parameter beside that one.
+# Names of the parameter that receives the part, if there is also a root.
 PARTS = "part", "split", "subset", "phase", "mode"
 # The names of a first parameter by which a function takes (targets, outputs), as scikit-learn's do.
 TARGETS = "y_true", "true", "target", "targets", "label", "labels"
 
 
 class Code(NamedTuple):
-    """The own code of a process.
+    """The user code of a process.
 
     Attributes:
         name: of its file.
@@ -109,13 +108,13 @@ class Code(NamedTuple):
 
 
 class SyncPoint(NamedTuple):
-    """A step after which a worker measures, draws or saves something.
+    """A step after which a worker evaluates, draws samples or saves a checkpoint.
 
     Attributes:
         step, worker: the step, from 0, and the worker's number.
-        metrics: the newest values by name, where this worker measures.
-        networks: the worker's own networks by name, and as `ema` the generator's moving average. They train on: copy
-            what you keep.
+        metrics: the newest values by name, if this worker evaluates.
+        networks: the worker's own networks by name, and as `ema` the generator's moving average. Training continues on
+            them, so copy what you keep.
         folder: of this worker in the run folder.
     """
 
@@ -127,7 +126,8 @@ class SyncPoint(NamedTuple):
 
 
 class _Process:
-    """Holds the custom code of this process, whether its file runs just now, and each thread's warnings about it."""
+    """Holds the custom code of this process, whether its file is being executed, and each thread's warnings about
+    it."""
 
     code = Code()
     is_running = False
@@ -157,14 +157,15 @@ def use(given: str | None) -> None:
     if spec is None or spec.loader is None:
         raise UsageError(f"--code {file}: expected a file that ends with .py")
     module = importlib.util.module_from_spec(spec)
-    # It may take minutes, for which the others wait.
+    # This may take minutes, during which the other workers wait.
     log.info("starting: running %s", path.name)
     folder, words = os.getcwd(), sys.argv
     with _Explained(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
-            # A file that reads the command line finds its defaults there. A script of `degan.train` would lose words.
+            # A file that reads the command line finds its defaults there. A script of `degan.train` must keep its
+            # arguments.
             sys.argv = [file]
         try:
             spec.loader.exec_module(module)
@@ -199,7 +200,7 @@ def use(given: str | None) -> None:
 
 
 def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:
-    """Of these names of a task's parts, those that are none, each with its fix; "" where it needs no warning."""
+    """The names of task parts that are not usable as parts, each with its fix; "" if no warning is needed."""
     has_task, has_network = "model" in read and is_task(parts), "generator" in parts or "classifier" in parts
     found = {}
     for name in usual:
@@ -249,7 +250,7 @@ def misfit(name: str, parts: Mapping[str, Any]) -> str:
     try:
         signature = inspect.signature(getattr(given, "forward", given))
     except (TypeError, ValueError):
-        return ""  # One of torch's functions that are written in C.
+        return ""  # Built-in torch functions have no signature.
     rate = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
     try:
         first, second, *_ = *signature.bind(*[None] * count, **rate).arguments, "", ""
@@ -402,7 +403,7 @@ def made(name: str, key: str) -> Any:
         for module in given.modules():
             for attribute, one in vars(module).items():
                 if isinstance(one, torch.Tensor) and not one.is_leaf:
-                    # Such as the weight that `weight_norm` computes in each pass; torch copies no result.
+                    # Such as the weight that `weight_norm` computes in each pass; deepcopy refuses non-leaf tensors.
                     vars(module)[attribute] = one.detach()
         return call(name, copy.deepcopy, given)
     # The caller has seeded torch's generator.
@@ -411,13 +412,13 @@ def made(name: str, key: str) -> Any:
 
 
 def call(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call own code. Raises UsageError: it fails, with its traceback."""
+    """Call user code. Raises UsageError: it fails, with its traceback."""
     with _Explained(f"your {name} fails"):
         return function(*arguments)
 
 
 def algorithm(mode: ModeSettings) -> type:
-    """The class that trains with the settings of a person's own algorithm. Raises UsageError: this code has none."""
+    """The class of a custom algorithm. Raises UsageError: the user code does not define it."""
     code, tag = _Process.code, str(mode.__struct_config__.tag)
     by_name = {plain(name): one for name, one in code.classes.items()}
     if plain(tag) not in by_name:
@@ -427,7 +428,7 @@ def algorithm(mode: ModeSettings) -> type:
 
 
 def keep(mode: ModeSettings, folder: Path) -> None:
-    """Write the text of a person's own algorithm into a folder, so that a run shows what has trained.
+    """Copy the source of a custom algorithm into a run folder, for provenance.
 
     Raises:
         UsageError, OSError: a file cannot be read or written.
@@ -435,7 +436,7 @@ def keep(mode: ModeSettings, folder: Path) -> None:
     with PARSING:
         file, text, _ = where(algorithm(mode))
         file = Path(_Process.code.name) if _Process.code.name else file
-        # The cell of a notebook is no file.
+        # A notebook cell has no file.
         files = files_of(str(file)) if file.is_file() else {f"{mode.__struct_config__.tag}.py": text}
     folder.mkdir(exist_ok=True)
     for name, text in files.items():
@@ -460,7 +461,7 @@ def same_numbers() -> Iterator[None]:
 
 
 class Maker:
-    """Gives the data of a `dataset`: once, or once for each part where `dataset` takes the part.
+    """Calls the user's `dataset`: once, or once for each part if it takes the part.
 
     Attributes:
         root: its parameter that gets `data.root`; None without one.
@@ -474,7 +475,7 @@ class Maker:
         self._is_the_data = not callable(given) or (hasattr(given, "__getitem__") and not isinstance(given, type))
         self.root: inspect.Parameter | None = None
         if not self._is_the_data:
-            # Some classes that are written in C do not tell their parameters.
+            # Some extension types have no signature.
             with contextlib.suppress(TypeError, ValueError):
                 self.root = next(filter(None, map(inspect.signature(given).parameters.get, ROOTS)), None)
             self._check_needs()
@@ -565,7 +566,7 @@ def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     try:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
-        return None  # Some classes that are written in C do not tell.
+        return None  # Some extension types have no signature.
     single = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
     needed = [one for one in single if one.default is one.empty]
     place = next((one for one in single if one.name == "part"), needed[0] if needed else None)
@@ -589,9 +590,9 @@ def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
 
 
 class _Explained:
-    """Turn an error of own code into one for its author: our line, then the traceback without our own frames.
+    """Turn an exception in user code into a UsageError: a summary line, then the traceback without degan's frames.
 
-    Each step enters it several times, and a class takes a third of the time of a generator.
+    Each step enters it several times, and a class is three times as fast as `contextlib.contextmanager`.
     """
 
     def __init__(self, doing: str):
@@ -600,7 +601,7 @@ class _Explained:
     def __enter__(self) -> None:
         import torch
 
-        # Both are of the whole process, and our own computations need them as they are.
+        # User code may change these global modes, on which degan's own computations depend.
         self._torch, self._dtype, self._has_grad = torch, torch.get_default_dtype(), torch.is_grad_enabled()
 
     def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:

@@ -1,4 +1,4 @@
-"""Mistakes in the text of an algorithm that are certain before it runs; a false alarm would be worse than none.
+"""Static checks of an algorithm's source. Only certain mistakes are reported: a false alarm is worse than none.
 
 | mistake | certain where |
 | --- | --- |
@@ -17,9 +17,9 @@ from degan.settings.syntax_trees import CONTRACT, Class, find
 from degan.utils.spelling import near
 
 ALGORITHMS = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
-# With one of these a class may have attributes that its text does not show.
+# A class that uses one of these may have attributes that its source does not show.
 UNSEEN = {"setattr", "vars", "__dict__", "__getattr__", "__getattribute__", "__setattr__"}
-# So near is one letter too many or too few, and two that have changed places.
+# This similarity covers one extra or missing letter, and two swapped letters.
 ALIKE = 0.81
 
 
@@ -28,7 +28,7 @@ def check(one: Class, settings: set[str], inherited: set[str]) -> None:
 
     Args:
         settings: the names of all its settings.
-        inherited: the names of those that its base has.
+        inherited: the names of the settings of its base class.
 
     Raises:
         UsageError: names the line, and the name that the author may have meant.
@@ -56,7 +56,7 @@ def check(one: Class, settings: set[str], inherited: set[str]) -> None:
 
 
 def _check_settings(family: Iterable[Class | None], settings: set[str]) -> None:
-    """Refuse a method, and a value that changes, with the name of a setting. Raises UsageError: names the line."""
+    """Refuse a method or an assigned attribute that has the name of a setting. Raises UsageError."""
     for each in family:
         if each is None or each.is_of_degan:
             continue
@@ -70,7 +70,7 @@ def _check_settings(family: Iterable[Class | None], settings: set[str]) -> None:
 
 
 def check_base(one: Class) -> None:
-    """Refuse a class that works as an algorithm does, and derives from nothing. Raises UsageError: names the line."""
+    """Refuse a class that uses the algorithm interface but has no base class. Raises UsageError."""
     contract = {name for each in ALGORITHMS if (base := find(CONTRACT, each)) for name, _ in base.members()}
     own = {name for node in ast.walk(one.tree) for name in _bound(node)}
     if not one.node.bases and any(attribute.attr in contract - own for attribute in _of_self(one)):
@@ -82,14 +82,14 @@ def check_base(one: Class) -> None:
 
 
 def _of_self(one: Class) -> Iterator[ast.Attribute]:
-    """The attributes of the object in the methods of a class."""
+    """The accesses to attributes of `self` in the methods of a class."""
     for method in one.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:
             yield from _attributes(method.args.args[0].arg, method.body)
 
 
 def _attributes(name: str, nodes: Iterable[ast.AST]) -> Iterator[ast.Attribute]:
-    """The attributes of a name in some code. In a class or a function inside, the name may mean something else."""
+    """The accesses to attributes of `name`, except in nested scopes that may rebind it."""
     for node in nodes:
         match node:
             case ast.ClassDef():
@@ -102,7 +102,7 @@ def _attributes(name: str, nodes: Iterable[ast.AST]) -> Iterator[ast.Attribute]:
 
 
 def _read(node: ast.AST) -> Iterator[str]:
-    """The names that a piece of code reads; a text may be one, too."""
+    """The names that a node reads. A string constant counts, since it may be passed to `getattr`."""
     match node:
         case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()):
             yield name
@@ -111,7 +111,7 @@ def _read(node: ast.AST) -> Iterator[str]:
 
 
 def _bound(node: ast.AST) -> Iterator[str]:
-    """The names to which a piece of code gives a value."""
+    """The names that a node binds."""
     match node:
         case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(attr=name, ctx=ast.Store()):
             yield name

@@ -1,4 +1,4 @@
-"""The settings in the text of an algorithm's class, with their types and defaults.
+"""The settings that the source of an algorithm's class declares, with their types and defaults.
 
 beta: Fraction = 0.9          a setting; without a default it must be given
 local_steps = 100             another default of a setting of the base
@@ -21,21 +21,21 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.syntax_trees import Class
 from degan.settings.validation import converted, field_types
 
-# The types that a setting of one's own may have.
+# The types that a custom setting may have.
 RANGES = ("Fraction", "Natural", "Positive", "Rate", "Seconds", "Weight")
 TYPES: dict[str, Any] = {name: getattr(base, name) for name in RANGES}
 TYPES |= {"int": int, "float": float, "bool": bool, "str": str, "list": list, "tuple": tuple}
 
-# The two kinds of exchange with all, by the method that an algorithm calls.
+# What an `OnAll` algorithm exchanges, by the method that it calls.
 EXCHANGED = {"combine": "gradients", "agree": "parameters"}
-# Names that the contract has gained since its release; a setting of an earlier algorithm may have them.
+# Attributes added to `Algorithm` after its release; existing algorithms may have settings with these names.
 PROVIDED = {"layers", "samples", "lr", "in_degree", "out_degree"}
-# Attributes of the class that are no settings, with or without a type.
+# Class attributes that are not settings, even if they are annotated.
 DECLARATIONS = "search_space", "keep_local", "mixes_generators"
 
 
 def fields_of(one: Class, parent: type[ModeSettings]) -> Iterator[tuple[str, Any] | tuple[str, Any, Any]]:
-    """The settings in the text of a class: name, type, and the default where there is one."""
+    """The settings that a class declares: name, type, and the default if there is one."""
     inherited = dict(field_types(parent))
     if issubclass(parent, PartialExchange) and (exchanged := _exchanged(one)):
         inherited["exchange"] = Literal[exchanged]
@@ -60,7 +60,7 @@ def fields_of(one: Class, parent: type[ModeSettings]) -> Iterator[tuple[str, Any
 
 
 def declarations_of(one: Class) -> dict[str, Any]:
-    """The declarations in the text of a class that are attributes of `ModeSettings`. Raises UsageError."""
+    """The class attributes that override attributes of `ModeSettings`. Raises UsageError."""
     types = {"keep_local": tuple[str, ...], "mixes_generators": bool}
     return {
         name: _default(one, line, name, types[name], line.value)
@@ -70,14 +70,14 @@ def declarations_of(one: Class) -> dict[str, Any]:
 
 
 def _exchanged(one: Class) -> str:
-    """The kind of exchange of an algorithm on all; "" where its text has none of the methods, or both."""
+    """What an `OnAll` algorithm exchanges; "" if its source calls neither method, or both."""
     attributes = {node.attr for node in ast.walk(one.node) if isinstance(node, ast.Attribute)}
     exchanged = [value for method, value in EXCHANGED.items() if method in attributes]
     return exchanged[0] if len(exchanged) == 1 else ""
 
 
 def _check_name(one: Class, line: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
-    """Refuse a setting with the name of something else. Raises UsageError."""
+    """Refuse a setting whose name is already in use. Raises UsageError."""
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
         raise one.misfit(line, fix, name)
@@ -86,10 +86,10 @@ def _check_name(one: Class, line: ast.stmt, name: str, parent: type[ModeSettings
 
 
 def _type(one: Class, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
-    """The type of a setting. Raises UsageError: it is none that a setting may have."""
+    """The type of a setting. Raises UsageError: the type is not supported."""
     try:
         kind = _type_of(annotation)
-        # Not every combination can be told apart in a file.
+        # msgspec rejects unions that are ambiguous in a file.
         msgspec.json.Decoder(kind)
     except (TypeError, ValueError, SyntaxError):
         known = ", ".join(["Literal", *TYPES])
@@ -125,7 +125,7 @@ def _type_of(node: ast.expr) -> Any:
 
 
 def _default(one: Class, line: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
-    """The default of a setting, checked as a value of a file is. Raises UsageError."""
+    """The default of a setting, validated like a value from a file. Raises UsageError."""
     try:
         given = ast.literal_eval(value)
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):

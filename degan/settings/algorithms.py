@@ -1,4 +1,4 @@
-"""The settings of an algorithm, read from the text of its class: nothing of it runs, and no torch is loaded.
+"""The settings of an algorithm, parsed from the source of its class without running it or loading torch.
 
     class DiLoCo(OnRounds):
         outer_lr: Rate = 0.7          a setting of its own: mode: {name: di_lo_co, outer_lr: 0.7}
@@ -14,12 +14,13 @@
 | a class of `degan/modes` | that mode |
 | another algorithm | that algorithm |
 
-An algorithm of `degan/library` is called as its file, and a person's own as its class: `MyAlgorithm` is `my_algorithm`.
+An algorithm of `degan/library` is named after its file, and a custom one after its class: `MyAlgorithm` is
+`my_algorithm`.
 
-What always holds:
+Invariants:
 
 * The settings of an algorithm are a struct that derives from that of its base, so the same code checks both.
-* The settings of a person's own algorithm can be read again without its file, because `derives_from` names the base.
+* The settings of a custom algorithm can be read again without its file, because `derives_from` names the base.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from degan.settings.validation import field_types, one_of
 
 LIBRARY = syntax_trees.HOME / "degan" / "library"
 MODES = syntax_trees.HOME / "degan" / "modes"
-# The settings by the class of the contract that an algorithm derives from, and those of the modes by their class.
+# The settings struct for each base class of `degan.algorithms`, and for each built-in mode.
 OF_CONTRACT: dict[str, type[ModeSettings]] = {
     "Algorithm": Local,
     "OnAll": PartialExchange,
@@ -59,16 +60,16 @@ OF_CONTRACT: dict[str, type[ModeSettings]] = {
 }
 OF_MODES: dict[str, type[ModeSettings]] = {struct.__name__: struct for struct in get_args(Mode)}
 BY_TAG = {str(struct.__struct_config__.tag): struct for struct in OF_MODES.values()}
-# The structs from which those of a person's algorithm derive.
+# The base structs of custom algorithms.
 BASES = {str(struct.__struct_config__.tag): struct for struct in (*OF_MODES.values(), *OF_CONTRACT.values())}
 DERIVES_FROM = "derives_from"
 
-# The settings of a person's own algorithms, by their names in the settings.
+# The settings of a custom algorithms, by their names in the settings.
 Own = Mapping[str, type[ModeSettings]]
 
 
 def tag_of(name: str) -> str:
-    """The name of a person's class in the settings: `MyAlgorithm` is `my_algorithm`, and `DPSGD` is `dpsgd`."""
+    """The name of a custom class in the settings: `MyAlgorithm` is `my_algorithm`, and `DPSGD` is `dpsgd`."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower()
 
 
@@ -78,10 +79,10 @@ def plain(name: str) -> str:
 
 
 def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
-    """The settings of the algorithms at the top of a person's file, by their names in the settings.
+    """The settings of the algorithms at the top level of a user's file, by their names in the settings.
 
     Raises:
-        UsageError: the file is no Python, or an algorithm has a setting that does not fit; the message names the line.
+        UsageError: the file is not valid Python, or an algorithm has an invalid setting; the message names the line.
     """
     path = Path(file)
     found = {
@@ -90,7 +91,7 @@ def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
     bases = {base for one in found.values() for base in one.bases()}
     settings: dict[str, type[ModeSettings]] = {}
     for name, one in found.items():
-        # One that is imported to derive from it is none that a person wants to train with.
+        # A class that is imported only as a base class is not a candidate for training.
         struct = _checked(one, name, settings) if one.file == path or one not in bases else None
         if struct is not None:
             settings[tag_of(name)] = struct
@@ -100,7 +101,7 @@ def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
 
 
 def of_class(loaded: type) -> Own:
-    """As `in_file`, of one class of this process, which may stand in a function or in a cell of a notebook."""
+    """As `in_file`, for a loaded class, which may be defined in a function or a notebook cell."""
     if not isinstance(loaded, type):
         raise UsageError(f"algorithm: expected a class of your own, not an object of {type(loaded).__name__}")
     folder, _, tag = loaded.__module__.rpartition(".")
@@ -108,7 +109,7 @@ def of_class(loaded: type) -> Own:
         return {tag: BY_TAG.get(tag) or of_library(tag)}
     one = syntax_trees.text_of(loaded)
     if one is None:
-        # A notebook knows the cell of a method, and not that of a class.
+        # A notebook records the source cell of a method, but not that of a class.
         raise UsageError(f"algorithm: the text of {loaded.__name__} is not found; give it a method, or a file")
     struct = _checked(one, loaded.__name__, ())
     if struct is None:
@@ -117,7 +118,7 @@ def of_class(loaded: type) -> Own:
 
 
 def _checked(one: Class, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
-    """The settings of a class whose text has no mistake that is certain; None for a class that is no algorithm."""
+    """The settings of a class that passes the static checks; None if it is not an algorithm."""
     struct = _settings(one, name, tag_of(name), is_own=True)
     if struct is not None:
         _check_name(one, name, others)
@@ -135,13 +136,13 @@ def _check_name(one: Class, name: str, others: Iterable[str]) -> None:
 
 
 def in_library() -> list[str]:
-    """The names of the algorithms that come with degan."""
+    """The names of the built-in algorithms."""
     return sorted(file.stem for file in LIBRARY.glob(f"[!_]*{syntax_trees.ENDING}"))
 
 
 @functools.cache
 def of_library(tag: str) -> type[ModeSettings]:
-    """The settings of an algorithm that comes with degan."""
+    """The settings of a built-in algorithm."""
     file = LIBRARY / f"{tag}{syntax_trees.ENDING}"
     name = next(name for name in syntax_trees.names(file) if plain(name) == plain(tag))
     one = syntax_trees.find(file, name)
@@ -151,7 +152,7 @@ def of_library(tag: str) -> type[ModeSettings]:
 
 
 def stored(mode: Any) -> Own:
-    """The settings of an own algorithm in a written block `mode`, for a reader without its file: with any values."""
+    """The settings of a custom algorithm, from a stored `mode` block; without the source any value is accepted."""
     base = BASES.get(str(mode.get(DERIVES_FROM))) if isinstance(mode, dict) else None
     if base is None:
         return {}
@@ -162,7 +163,7 @@ def stored(mode: Any) -> Own:
 
 
 def spelled(name: Any, own: Own) -> Any:
-    """The name of a mode or an algorithm as the settings have it, for `DiLoCo`, `diloco` and `di_lo_co` alike."""
+    """The canonical name of a mode or an algorithm, for `DiLoCo`, `diloco` and `di_lo_co` alike."""
     tags = {plain(tag): tag for tag in (*in_library(), *BY_TAG, *own)}
     return tags.get(plain(name), name) if isinstance(name, str) else name
 
@@ -171,7 +172,7 @@ def experiment(name: Any, own: Own) -> type[Experiment]:
     """The type of an experiment whose `mode` has this name.
 
     Args:
-        own: the algorithms of a person's code. One with the name of a library's takes its place.
+        own: the custom algorithms. They shadow library algorithms of the same name.
 
     Raises:
         SettingsError: there is no such mode and no such algorithm.
@@ -194,7 +195,7 @@ def settings_of(name: Any, own: Own) -> type[ModeSettings] | None:
 
 
 def own_defaults(struct: type) -> set[str]:
-    """The settings for which an algorithm, or one that it derives from, has another default than its base."""
+    """The settings whose default an algorithm, or one of its base algorithms, overrides."""
     found: set[str] = set()
     for one in struct.__mro__:
         if one.__base__ is not None and issubclass(one.__base__, ModeSettings):
@@ -203,19 +204,19 @@ def own_defaults(struct: type) -> set[str]:
 
 
 def default_block(struct: Any, name: str) -> dict[str, Any]:
-    """The block of settings that an algorithm has as its own default, as a file has it; empty without one."""
-    # The settings of an unknown mode are those of all modes, which are no struct.
+    """An algorithm's overriding default for a block of settings, as plain values; empty without one."""
+    # For an unknown mode this is the union of all modes, not a struct.
     if not isinstance(struct, type) or name not in own_defaults(struct):
         return {}
     (default,) = [field.default for field in msgspec.structs.fields(struct) if field.name == name]
     return dict(msgspec.to_builtins(default)) if isinstance(default, msgspec.Struct) else {}
 
 
-# --- the text of a class ----------------------------------------------------------------------------
+# --- source of a class ------------------------------------------------------------------------------
 
 
 def _settings(one: Class, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
-    """The settings of a class: those of its base, and its own; None for a class that is no algorithm."""
+    """The settings of a class: those of its base, and its own; None if it is not an algorithm."""
     if one.file == CONTRACT:
         return OF_CONTRACT.get(name)
     if one.file.parent == MODES and name in OF_MODES:

@@ -1,4 +1,4 @@
-"""A person's own Python file, `--code FILE`: the parts of an experiment that its functions take over.
+"""The option `--code FILE`: which parts of an experiment the user's functions replace.
 
 | the file has | settings |
 | --- | --- |
@@ -9,11 +9,11 @@
 | a class of `degan.algorithms` | `mode.name`, the name of the class |
 | `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | as they are |
 
-A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Such a list has all that is
-used of the file. The names are read without running the file; `degan.user_code` runs it.
-`degan.settings.helper_names` tells a task's parts from helpers of the same names.
+A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Only the listed names are
+then used. The names are read without running the file; `degan.user_code` runs it. `degan.settings.helper_names`
+distinguishes a task's parts from helpers of the same names.
 
-`--script FILE` travels as the same value, `FILE:script`. Of such a file only the classes of algorithms are parts.
+`--script FILE` is passed on as the value `FILE:script`. Only the algorithm classes of a script are parts.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ HELP = (
     "optimiser, dataset, collate_fn, at_sync"
 )
 GAN = ("generator", "discriminator")
-# The settings of GANs, as they are where a classifier takes the place of one.
+# Overrides that reset the GAN settings when a classifier replaces the GAN.
 NO_GAN = ("loss=non_saturating", "regularisation={}", "conditional=false")
 TASK = helper_names.TASK
 NAMES = (*GAN, "classifier", *TASK, "dataset", "at_sync")
@@ -69,14 +69,14 @@ def add_options(parser: argparse.ArgumentParser, text: str = HELP) -> None:
 
 
 def split_words(given: Sequence[str]) -> tuple[list[str], list[str]]:
-    """A command's own words, and those after `--`, which are for its script; none without `--script`."""
+    """Split the arguments into the command's and, with `--script`, the script's (those after `--`)."""
     own = list(itertools.takewhile(lambda word: word != "--", given))
     has_script = any(word.partition("=")[0] == "--script" for word in own)
     return (own, list(given[len(own) + 1 :])) if has_script else (list(given), [])
 
 
 def parted(given: str) -> tuple[str, dict[str, str]]:
-    """The file of a `--code`, and the names in it by the names above; a file without a list has these names."""
+    """Split a `--code` value into its file and a map from each part to its name in that file."""
     if is_script(given):
         return given.removesuffix(SCRIPT), {}
     file, colon, listed = given.rpartition(f"{ENDING}:")
@@ -93,7 +93,7 @@ def overrides(given: str | None) -> list[str]:
     """The settings that a file of code changes, as given to `--set`; none without a file.
 
     Raises:
-        UsageError: the file cannot be read, is no Python, or has none of the names.
+        UsageError: the file cannot be read, is not valid Python, or defines no part.
     """
     if given is None:
         return []
@@ -121,7 +121,7 @@ def is_task(names: Collection[str]) -> bool:
 
 
 def algorithms_in(given: str) -> algorithms.Own:
-    """The settings of the algorithms in a file of code, by their names in the settings; the one of a list alone.
+    """The settings of the algorithms in a file of code, by name; with a list of parts, only the listed one.
 
     Raises:
         UsageError: as `degan.settings.algorithms.in_file`.
@@ -136,7 +136,7 @@ def algorithms_in(given: str) -> algorithms.Own:
 
 
 def chosen(given: str, own: algorithms.Own, mode: Any) -> list[str]:
-    """The setting by which a file's algorithm trains, as given to `--set`, where nobody has named a mode there.
+    """The `--set` override that selects the file's algorithm, if the user has not set a mode.
 
     Args:
         own: the algorithms of the file.
@@ -163,11 +163,11 @@ def for_workers(given: str | None, experiment: Experiment) -> str | None:
 
 
 class Parcel(NamedTuple):
-    """A file of own code on its way to other machines.
+    """User code, packed for other machines.
 
     Attributes:
-        files: its text by its name, and those of the files beside it that it imports; empty for no such file.
-        given: as given to `--code`, with the name alone.
+        files: the source of the file and of the sibling files that it imports, by name; empty without user code.
+        given: the `--code` value, without the folder.
     """
 
     files: dict[str, str]
@@ -179,7 +179,7 @@ class Parcel(NamedTuple):
 
 
 def parcel(given: str | None, experiment: Experiment) -> Parcel:
-    """The file of a `--code`, to take along. Raises UsageError: it, or a file that it imports, cannot be read."""
+    """Pack the file of a `--code`. Raises UsageError: it, or a file that it imports, cannot be read."""
     given = for_workers(given, experiment)
     if given is None:
         return Parcel({})
@@ -189,7 +189,7 @@ def parcel(given: str | None, experiment: Experiment) -> Parcel:
 
 
 def files_of(file: str) -> dict[str, str]:
-    """The texts of a file and of those beside it that it imports, by name. Raises UsageError: one cannot be read."""
+    """The source of a file and of the sibling files that it imports, by name. Raises UsageError."""
     files: dict[str, str] = {}
     paths = [Path(file)]
     for path in paths:
@@ -203,7 +203,7 @@ def files_of(file: str) -> dict[str, str]:
 
 
 def packages_beside(file: str) -> list[str]:
-    """The folders beside a file that it, or a file of `files_of`, imports from; they do not travel with it."""
+    """The sibling packages that the files of `files_of` import; they are not sent to other machines."""
     names = {name for one in files_of(file) for name in _imported(syntax_trees.parsed(str(Path(file).with_name(one))))}
     return sorted(name for name in names - {"degan"} if any(Path(file).with_name(name).glob(f"*{ENDING}")))
 
@@ -216,10 +216,10 @@ def _imported(tree: ast.Module) -> set[str]:
 
 
 def names_in(given: str) -> set[str]:
-    """The parts that a file of code has, by the names above, read without running the file; all those of a list.
+    """The parts that a file defines, found without running it; with a list of parts, the listed ones.
 
     Raises:
-        UsageError: the file cannot be read, or is no Python.
+        UsageError: the file cannot be read, or is not valid Python.
     """
     file, names = parted(given)
     found = bound_in(file)
@@ -240,8 +240,8 @@ def _bound(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
     """The names that a module binds at its top, in blocks such as `if` and `try` too; `import NAME` binds no part.
 
     Args:
-        home: the folder of the person's file, where `from NAME import *` finds other modules.
-        files: the module's own, after those of the modules that import all of it.
+        home: the folder of the user's file, where `from NAME import *` finds other modules.
+        files: the chain of star imports that ends with this module.
     """
     for child in ast.iter_child_nodes(node):
         match child:

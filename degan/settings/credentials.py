@@ -1,4 +1,4 @@
-"""The credentials with which a worker, or a person in its place, comes to the nodes of a run."""
+"""The credentials with which a worker, or a command on its behalf, connects to the nodes of a run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from degan.settings import Experiment, redis_urls
 from degan.settings.security import read_secrets
 from peers.bus.redis.tls import Access
 
-# Hosts at which no message leaves the machine.
+# Loopback hosts, for which traffic stays on the machine.
 LOCAL = ("localhost", "127.0.0.1", "::1")
 
 

@@ -1,4 +1,4 @@
-"""The experiment file of a command that is typed without one."""
+"""The default experiment file of a command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The graph of the workers as the settings of an experiment have it."""
+"""Builds the workers' graph from the settings of an experiment."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MOST_BYTES = 16 * 1024**2
 
 
 def kind_of(block: msgspec.Struct) -> str:
-    """The kind of a block of settings that has several."""
+    """The tag of a block of settings that is a tagged union."""
     return str(block.__struct_config__.tag)
 
 
@@ -71,7 +71,7 @@ def graph_of(settings: Experiment) -> Graph:
 
 @functools.lru_cache(maxsize=1)
 def _warn_of_gap(workers: int) -> None:
-    """Kept, because a worker asks for its graph several times and reads the warning once."""
+    """Cached, so that a worker warns once although it builds its graph several times."""
     fix = "mode.gossip: plain starts at once"
     log.warning("mode.gossip: chebyshev needs the gap of %s workers, which may take minutes; %s", f"{workers:,}", fix)
 
@@ -82,7 +82,7 @@ def _read(path: str, workers: int) -> Edges:
 
 @functools.lru_cache(maxsize=1)
 def _edges(content: str, workers: int, path: str) -> Edges:
-    """The edges in a file's text; kept, because a worker asks several times and reads the warning once."""
+    """Parse the edges of a graph file; cached, so that a worker warns once."""
     plain = re.sub("#.*", "", content)
     listed = edges_of(text_files.rows(plain, f"mode.graph: {path}", "\t;, "), workers, path)
     if listed.has_more:

@@ -18,12 +18,12 @@ from degan.settings import syntax_trees
 
 TASK = ("model", "loss", "metrics", "optimiser", "collate_fn")
 NETWORKS = ("generator", "discriminator", "classifier")
-# Expressions that give no function and no module.
+# Expressions that cannot evaluate to a function or a module.
 VALUES = ast.Constant, ast.JoinedStr, ast.List, ast.Tuple, ast.Dict, ast.BinOp, ast.UnaryOp, ast.ListComp, ast.DictComp
 
 
 def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> set[str]:
-    """The names of `TASK` that are no parts.
+    """The names of `TASK` that are helpers rather than parts.
 
     Args:
         bound: the names of parts that the file binds.
@@ -74,11 +74,11 @@ def _defined_by(node: ast.stmt) -> list[str]:
 
 
 def _globals_in(node: ast.stmt) -> set[str]:
-    """The top-level names that a statement reads; a function's local `loss` is none."""
+    """The top-level names that a statement reads; local variables do not count."""
     try:
         tables = [symtable.symtable(ast.unparse(node), "<code>", "exec")]
     except SyntaxError:
-        return set()  # Running the file shows it.
+        return set()  # The error is reported when the file runs.
     for table in tables:
         tables += table.get_children()
     return {

@@ -36,7 +36,7 @@ EXPERIMENTS = Path(__file__).parents[2] / "config" / "experiments"
 
 NO_ALGORITHMS: algorithms.Own = MappingProxyType({})
 
-# In UTF-16 a text takes twice the bytes; `parse` looks at the length again.
+# UTF-16 takes twice the bytes; `parse` checks the decoded length.
 MOST_BYTES = 2 * yaml_text.MAX_BYTES
 
 PRIVATE = tuple(marked(Private))
@@ -52,10 +52,10 @@ OF_GANS = (
 
 
 def find_experiment(name: str | Path) -> Path:
-    """The file `name`, or degan's own experiment of that name.
+    """The file `name`, or the built-in experiment of that name.
 
     Raises:
-        UsageError: there is neither; the message lists degan's own experiments.
+        UsageError: there is neither; the message lists the built-in experiments.
     """
     path = Path(name)
     try:
@@ -69,7 +69,7 @@ def find_experiment(name: str | Path) -> Path:
     own = {one.relative_to(EXPERIMENTS).with_suffix("").as_posix(): one for one in EXPERIMENTS.rglob("*.yaml")}
     if wanted in own:
         return own[wanted]
-    # Those of a folder are listed for who has found the folder.
+    # The experiments of a subfolder are listed only if the name is in that subfolder.
     folder = wanted.rpartition("/")[0]
     here = [one for one in own if one.rpartition("/")[0] == folder] or [one for one in own if "/" not in one]
     known = ", ".join(sorted(here))
@@ -86,7 +86,7 @@ def load(
     """Read an experiment file, apply `a.b=c` overrides and check everything.
 
     Args:
-        path: a file, a run folder, or the name of an experiment that comes with degan; None for a script
+        path: a file, a run folder, or the name of a built-in experiment; None for a script
             without a file.
         overrides: as given to `--set`; values are YAML. A new `name` (or `kind`) drops the keys of its
             block that the new kind does not have, so `mode.name=local` works on any experiment. The name of an
@@ -133,7 +133,7 @@ def load(
 
 
 def _given(item: str) -> Iterator[tuple[list[str], Any]]:
-    """The keys and the values of one `--set`. Raises SettingsError."""
+    """Parse one `--set` into pairs of key path and value. Raises SettingsError."""
     key, equals, value = item.partition("=")
     if not equals or not key.strip():
         # The item may be a URL with a password.
@@ -153,7 +153,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
     """Plain values to an `Experiment`; see `load`.
 
     Args:
-        own: the settings of a person's own algorithms, by name.
+        own: the settings of custom algorithms, by name.
 
     Raises:
         SettingsError: as `load`.
@@ -243,13 +243,13 @@ def _flatten(data: Any, path: str = "") -> dict[str, Any]:
 
 
 def _mode_of(data: dict[str, Any]) -> Any:
-    """The name of the mode in an experiment file's blocks, where that of partial exchange is the default."""
+    """The name of the mode in an experiment file's blocks; partial exchange by default."""
     mode = data.get("mode", {"name": "partial_exchange"})
     return mode.get("name") if isinstance(mode, dict) else None
 
 
 def _spelled(data: dict[str, Any], own: algorithms.Own) -> dict[str, Any]:
-    """An experiment file's blocks with the name of the mode as the settings have it."""
+    """An experiment file's blocks, with the canonical name of the mode."""
     mode = data.get("mode")
     if not isinstance(mode, dict) or "name" not in mode:
         return data
@@ -276,7 +276,7 @@ def _override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms
         chosen = union[1][value]
         allowed = set(field_types(chosen))
         if is_mode and block.get(last) != value:
-            # Such as the graph of Epidemic Learning, which is the algorithm.
+            # Some defaults define the algorithm, such as the graph of Epidemic Learning.
             allowed -= algorithms.own_defaults(chosen)
         for key in [key for key in block if key not in allowed]:
             del block[key]

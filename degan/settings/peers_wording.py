@@ -1,4 +1,4 @@
-"""degan's words for the messages of `peers`: settings in the place of arguments, and fixes that a site can apply."""
+"""Terms for the error messages of `peers`: degan's settings instead of its arguments, and fixes that suit a site."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ LEADER_FIXES = {"refused": "start the relay there with `degan relay`, or correct
 
 @contextlib.contextmanager
 def in_degans_words(is_site: bool = False, is_leader: bool = False) -> Iterator[None]:
-    """A context in which `peers` writes its messages for the user of degan; the worker of a site knows that it is."""
+    """A context in which the messages of `peers` use degan's terms, and the fixes for the user's role."""
     is_site = is_site or INVITED in os.environ
     fixes = SITE_FIXES if is_site else LEADER_FIXES if is_leader else {}
     with wording.using(wording.Wording(SITE_TERMS if is_site else TERMS, fixes)):

@@ -1,4 +1,4 @@
-"""The settings that `privacy.epsilon` needs: filled in where an experiment leaves them out, and else checked.
+"""The settings that `privacy.epsilon` needs: filled in if an experiment omits them, and checked otherwise.
 
 A recipe is fixed, so a setting that it would not read is refused, as is each one by which the data could reach a model
 or a message without noise.
@@ -21,7 +21,7 @@ from degan.settings.schema.privacy import Privacy
 # The rounds in which each recipe releases sums, and those that a run has in reserve for void ones.
 ROUNDS = {"classifier": 61, "model": 5}
 SPARE_ROUNDS = 4
-# A deadline that adapts would tell how long the sites compute.
+# A deadline that adapts would reveal how long the sites compute.
 DEADLINE_S = 300.0
 MODE: dict[str, Any] = {"fraction": 1.0, "weighting": "uniform", "quorum": 1.0, "share_histograms": False}
 FREE_OF_MODE = ("leaders", "standby", "deadline")
@@ -115,7 +115,7 @@ def _check_data(settings: Experiment) -> None:
 
 
 def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:
-    """By key, the value of each setting that has only one with an epsilon, and that one."""
+    """The settings that an epsilon fixes: key -> (given value, required value)."""
     is_generator, run = settings.classifier is None, settings.run
     fixed: dict[str, tuple[object, object]] = {
         "init_from": (settings.init_from, None),

@@ -1,12 +1,12 @@
-"""The URL of a node's Redis: its parts, and the same check for the settings, the launcher and the workers.
+"""Parses and validates the URL of a node's Redis, for the settings, the launcher and the workers alike.
 
     redis://[USER]:[PASSWORD]@HOST:PORT/DATABASE?socket=PATH#SEAT      rediss:// with TLS
     unix://[USER]:[PASSWORD]@/PATH?db=DATABASE
 
 A rediss:// URL may also have the TLS options of redis-py that `_TLS` lists; `peers.bus.redis.tls` applies them.
 
-`urllib` and redis-py pass over what does not fit: a password with a "#" ends the URL there, and a word in the place of
-the database is database 0. This module refuses both. No message has a part of the URL that may belong to a password.
+`urllib` and redis-py ignore malformed parts: a "#" in a password truncates the URL, and a non-numeric database becomes
+database 0. This module refuses both. No message quotes a part of the URL that may belong to a password.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from degan.settings.seats import NAME
 
 PORT = 6379
 _ENCODE = "# as %23, / as %2F, ? as %3F, @ as %40, [ as %5B, ] as %5D, % as %25, a space as %20"
-# Characters that end a login early, or that decode to another text.
+# Characters that truncate the credentials, or that decode to something else.
 _UNENCODED = re.compile(r"[@\[\]\s]|%(?![0-9A-Fa-f]{2})")
 _ONLY_SOCKET = re.compile(r"/?[0-9]*\?socket=[^#?]*")
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9._-]{0,252})")
 Refuse = Callable[[str], SettingsError]
-# Options of redis-py, which a URL of degan does not have, with the way to say the same.
+# Unsupported options of redis-py, each with its equivalent.
 _ELSEWHERE = {
     "db": "the database goes after the port: redis://host:6379/1",
     "username": "the user goes before the host: redis://USER:PASSWORD@host:6379",
     "password": "the password goes before the host: redis://:PASSWORD@host:6379",
 }
 _FILE = r"[^\0]+", "a path"
-# For each option of TLS a pattern of its values, and these in words.
+# For each TLS option, the pattern of its values and their description.
 _TLS = {
     "ssl": ("true|yes|1", "true"),
     "ssl_cert_reqs": ("(cert_)?(required|optional|none)", "required, optional or none"),
@@ -65,7 +65,7 @@ class Address:
 
 
 def checked(url: str, where: str) -> str:
-    """The URL as all parts of degan read it: without spaces around, its scheme in small letters, all of it ASCII.
+    """The normalised URL: stripped, with a lower-case scheme, and percent-encoded to ASCII.
 
     Raises:
         SettingsError: as `parse`.
@@ -82,7 +82,7 @@ def parse(url: str, where: str) -> Address:
         where: the key of the URL, as `peers[0]`; the beginning of the message.
 
     Raises:
-        SettingsError: the URL is none, or has a part that degan does not know.
+        SettingsError: the URL is invalid, or has an unsupported part.
     """
 
     def refuse(problem: str) -> SettingsError:
@@ -129,7 +129,7 @@ def _check_tls(options: dict[str, str], refuse: Refuse) -> None:
 
 
 def _cut(rest: str) -> tuple[str, str]:
-    """The login and the host, and everything behind them."""
+    """Split a URL after its credentials and host."""
     end = re.search(r"[/?#]|\Z", rest)
     assert end is not None, "every text has an end"
     return rest[: end.start()], rest[end.start() :]
@@ -156,7 +156,7 @@ def _is_ipv6(text: str) -> bool:
         ipaddress.IPv6Address(text)
     except ValueError:
         return False
-    # A zone ("%eth0") is the name of a network card of one host.
+    # A zone ("%eth0") names a network interface of a single host.
     return "%" not in text
 
 
@@ -167,7 +167,7 @@ def _database(text: str, refuse: Refuse) -> int:
 
 
 def _options(query: str, known: tuple[str, ...], refuse: Refuse) -> dict[str, str]:
-    """The options by name. A text without "=" may belong to a password, and no message has that text."""
+    """The options by name. A text without "=" may belong to a password, so no message quotes it."""
     found: dict[str, str] = {}
     for option in filter(None, query.split("&")):
         name, equals, value = option.partition("=")

@@ -1,7 +1,7 @@
-"""The present names of the settings of degan 0.1, so that its run folders stay readable.
+"""Maps the settings of degan 0.1 to their current names, so that its run folders stay readable.
 
-A file of 0.1, and `--set` with a name of 0.1, have their present meaning; a run that begins or resumes with them has a
-warning. A variant that no longer exists becomes the nearest one that does, and its warning says which.
+Old names work in files and in `--set`; a run that starts or resumes with them logs a warning. A variant that no longer
+exists becomes the nearest one that does, and its warning says which.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ REPLACED: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
 
 
 def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
-    """Settings by dotted key, as 0.1 or today's degan has them, under today's names.
+    """Translate settings, given by dotted key, to their current names.
 
     Args:
         is_start: whether a run begins with them.

@@ -1,4 +1,4 @@
-"""Seats: the places of a study's workers, with names that people know, such as that of a hospital.
+"""Seats: the named places of a study's workers, such as one for each hospital.
 
 The name of a seat is the part after `#` of its worker's URL. Workers that share one Redis, the relay, are written once:
 
@@ -43,7 +43,7 @@ def listed(peers: Any) -> Any:
 
 
 def named(text: str, seats: list[str]) -> str:
-    """A text for a person, in which each worker has the name of its seat before its number."""
+    """Insert each worker's seat name before its number in a message."""
 
     def name(found: re.Match[str]) -> str:
         numbers = [int(number) for number in re.findall(r"\d+", found[1])]

@@ -17,7 +17,7 @@ from degan.settings.schema.privacy import MOST_SITES, Privacy
 
 
 def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
-    """With all workers in each round, and a wait where they are too few, unless the file's blocks say otherwise.
+    """Apply the defaults of a secure sum: all workers in each round, and waiting if they are too few.
 
     `bus.begin_with` is at least the least number of sites, with fewer of which no round could begin.
     """

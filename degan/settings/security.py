@@ -3,7 +3,7 @@
 | file                   | what |
 | ---------------------- | ---- |
 | ca.crt                 | the certificate authority that `rediss://` trusts, and no other |
-| worker.crt, worker.key | the certificate that this worker shows, and its key |
+| worker.crt, worker.key | the certificate that this worker presents, and its key |
 | password               | of the Redis user `worker-N` |
 | run.key                | 64 hexadecimal digits that all workers of the run share, for the MACs |
 
@@ -23,7 +23,7 @@ from degan.utils.paths import expand
 
 CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY = "ca.crt", "worker.crt", "worker.key", "password", "run.key"
 SECRETS = (KEY, PASSWORD, RUN_KEY)
-# The identity of a study that was made before studies had one begins so; its older checkpoints name no study.
+# Prefix of the identity given to a study that predates study identities; its older checkpoints name no study.
 STORED_STUDY = "stored-"
 MAX_FILE_BYTES = 64 * 1024
 

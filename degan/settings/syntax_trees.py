@@ -18,12 +18,12 @@ CONTRACT = HOME / "degan" / "algorithms.py"
 
 
 class Class(NamedTuple):
-    """The text of a class.
+    """The source of a class.
 
     Attributes:
-        file: in which it stands; for a cell of a notebook, the name that the notebook gives it.
+        file: that defines it; for a notebook cell, the name that the notebook gives it.
         tree: of the whole file.
-        loaded: the class itself, where it is one of this process.
+        loaded: the class itself, if it is loaded in this process.
     """
 
     file: Path
@@ -33,11 +33,11 @@ class Class(NamedTuple):
 
     @property
     def is_of_degan(self) -> bool:
-        """Whether the class comes with degan."""
+        """Whether the class is built in."""
         return HOME / "degan" in self.file.parents
 
     def bases(self) -> Iterator[Class | None]:
-        """The classes that this one derives from; None for one whose text is not found."""
+        """The classes that this one derives from; None for one whose source is not found."""
         if self.loaded:
             yield from (text_of(base) for base in self.loaded.__bases__ if base is not object)
             return
@@ -46,7 +46,7 @@ class Class(NamedTuple):
             yield find(self.file, ast.unparse(base), before=self.node.lineno)
 
     def family(self) -> Iterator[Class | None]:
-        """The class itself, its bases, theirs, and so on; None for one whose text is not found."""
+        """The class itself, its bases, theirs, and so on; None for one whose source is not found."""
         yield self
         for base in self.bases():
             yield from base.family() if base else [None]
@@ -61,7 +61,7 @@ class Class(NamedTuple):
                     yield name, line
 
     def contract(self) -> set[str]:
-        """The names that the class has from those of `degan.algorithms`."""
+        """The names that the class inherits from `degan.algorithms`."""
         classes = [each for each in self.family() if each and each.file == CONTRACT]
         return {name for each in classes for name, _ in each.members()}
 
@@ -72,13 +72,13 @@ class Class(NamedTuple):
 
 
 def where(loaded: type) -> tuple[Path, str, int]:
-    """The file of a class of this process or the name of its cell in a notebook, the text of either, and a line in it.
+    """The file or notebook cell that defines a loaded class, its source, and a line number within the class.
 
     Raises:
-        OSError, TypeError: the text is not known.
+        OSError, TypeError: the source is not available.
     """
     own = (one for one in vars(loaded).values() if getattr(one, "__qualname__", "").startswith(loaded.__qualname__))
-    # A method knows the cell in which it stands, and a class does not.
+    # A method records its notebook cell; a class does not.
     known: Any = next(filter(inspect.isfunction, own), loaded)
     lines, index = inspect.findsource(known)
     file = Path(inspect.getfile(known))
@@ -86,7 +86,7 @@ def where(loaded: type) -> tuple[Path, str, int]:
 
 
 def text_of(loaded: type) -> Class | None:
-    """The text of a class of this process; None where it is not known."""
+    """The source of a loaded class; None if it is not available."""
     try:
         file, text, line = where(loaded)
     except (OSError, TypeError):
@@ -94,13 +94,13 @@ def text_of(loaded: type) -> Class | None:
     tree = ast.parse(text)
     nodes = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == loaded.__name__]
     around = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
-    # The line may be that of a decorator, which stands before the class.
+    # The line may be that of a decorator, which precedes the class.
     node = around[-1] if around else min((one for one in nodes if one.lineno > line), key=lambda one: one.lineno)
     return Class(file, tree, node, loaded)
 
 
 def parsed(file: str | Path) -> ast.Module:
-    """The syntax tree of a file. Raises UsageError: it cannot be read, or is no Python."""
+    """The syntax tree of a file. Raises UsageError: it cannot be read, or is not valid Python."""
     try:
         return _tree(Path(file).read_bytes(), str(file))
     except OSError as error:
@@ -112,7 +112,7 @@ def parsed(file: str | Path) -> ast.Module:
 
 @functools.lru_cache(maxsize=64)
 def _tree(content: bytes, file: str) -> ast.Module:
-    """The syntax tree of a file's content; nobody changes it."""
+    """The syntax tree of a file's content; callers must not modify it."""
     return ast.parse(content, file)
 
 
@@ -141,7 +141,7 @@ def names(file: Path, importers: tuple[Path, ...] = ()) -> Iterator[str]:
 
 
 def find(file: Path, name: str, before: float = float("inf"), asked: tuple[tuple[Path, str], ...] = ()) -> Class | None:
-    """The class that a name means in a file, in this one or in one that it imports from.
+    """Resolve a name in a file to a class, following imports.
 
     Args:
         name: with the names of modules, as in `algorithms.OnGraph`.
@@ -149,7 +149,7 @@ def find(file: Path, name: str, before: float = float("inf"), asked: tuple[tuple
         asked: the files and names that led here; an import cycle ends at one of them.
 
     Returns:
-        None where there is no class, or where its text is neither beside the file nor one of degan's.
+        None where there is no class, or if its source is neither beside the file nor in degan.
     """
     if (file, name) in asked:
         return None
@@ -184,7 +184,7 @@ def _imported(node: ast.stmt) -> Iterator[tuple[str, str]]:
 
 
 def module_file(importer: Path, module: str, node: ast.stmt) -> Path | None:
-    """The file of a module that is one of degan's, or stands beside the file that imports it; else None.
+    """The file of a module that is one of degan's, or is beside the file that imports it; else None.
 
     Args:
         node: the statement that imports the module; a relative one has the number of its dots.

@@ -27,10 +27,10 @@ SIMILAR = 0.8
 
 
 def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
-    """A line for each such name.
+    """A warning for each such name.
 
     Args:
-        parts: those that the file has given.
+        parts: the parts that the file provides.
         left_out: the names of parts that are something else in the file, each with its fix, or with "".
     """
     file, names = parted(given)
@@ -60,7 +60,7 @@ def _meant(name: str) -> str | None:
     by_word = {word: part for part, words in SYNONYMS.items() for word in (part, *words)}
     if name in by_word:
         return by_word[name]
-    # Classes and constants, such as `Dataset` and `METRICS`, are no mistyped functions.
+    # Classes and constants, such as `Dataset` and `METRICS`, are not mistyped functions.
     close = difflib.get_close_matches(name, [*SYNONYMS, "optimizer"], 1, SIMILAR) if name.islower() else []
     return by_word[close[0]] if close else None
 

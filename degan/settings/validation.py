@@ -1,7 +1,7 @@
-"""Settings that do not fit the structs: the path of the key, the expected and the found value, and the right word.
+"""Errors for invalid settings: the key's path, the expected and the found value, and a spelling suggestion.
 
-The checks run before msgspec's own for keys, tags and choices, because the messages need the words that exist. The rest
-of msgspec's messages is put into the words of a YAML file.
+The checks run before msgspec's own for keys, tags and choices, because the messages list the valid alternatives. The
+rest of msgspec's messages is reworded in YAML terms.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from degan.utils.spelling import near
 
 # The block whose values may have a password: a message does not quote them.
 _SECRET = "peers"
-# The words of an error message in the place of a pattern.
+# How error messages describe each regular expression.
 _PATTERNS = {
     "model.features": "a name on the hub, as owner/model",
     "name": "1 to 64 letters, digits, dots, dashes or underscores, beginning with a letter or a digit",
@@ -52,7 +52,7 @@ class Place(NamedTuple):
 
 
 def converted(data: Any, struct: type[Block]) -> Block:
-    """Plain values as a struct. Raises SettingsError: names the key, with the nearest right word or its right place."""
+    """Plain values as a struct. Raises SettingsError: names the key, and suggests a correction."""
     check_keys(struct, data)
     try:
         return msgspec.convert(data, struct, strict=True)
@@ -68,7 +68,7 @@ def check_keys(kind: Any, data: Any, path: str = "") -> None:
         path: of `data`; empty for the whole experiment.
 
     Raises:
-        SettingsError: with the nearest right word, or the right place of the key.
+        SettingsError: suggests the closest match, or the block where the key belongs.
     """
     structs = structs_of(kind)
     union = tagged(kind)
@@ -115,7 +115,7 @@ def _check_choice(kind: Any, value: Any, path: str) -> None:
 
 
 def _right_key(inner: str, key: str, allowed: set[str]) -> str:
-    """A hint at the key that the person may have meant by the unknown key `key` at the path `inner`."""
+    """A hint at what the user may have meant by the unknown `key` at the path `inner`."""
     places = _places()
     if "." in key and any(key == place.path for place in places.get(key.rpartition(".")[2], ())):
         *blocks, last = key.split(".")
@@ -141,7 +141,7 @@ def _listed(places: tuple[Place, ...], inner: str) -> str:
 
 
 def one_of(word: Any, known: Iterable[Any]) -> str:
-    """The end of a message about an unknown word: the known one that is most like it, and all of them."""
+    """The end of a message about an unknown word: the closest match, and all valid values."""
     texts = [str(one) for one in known]
     right = near(word, texts) if isinstance(word, str) else ""
     return f"; {f'did you mean {right!r}? ' if right else ''}known: {', '.join(texts)}"
@@ -252,13 +252,13 @@ def readable(message: str, data: Any) -> str:
 
 
 def _number_of(value: Any) -> str:
-    """The number that a person has probably meant by a text: one in quotes, or with a decimal comma; else ""."""
+    """The number that a string probably means, if it is quoted or has a decimal comma; else ""."""
     text = value.strip().replace(",", ".") if isinstance(value, str) else ""
     return text if re.fullmatch(r"[-+]?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?", text, re.ASCII) else ""
 
 
 def shown(value: Any) -> str:
-    """A value as a YAML file has it, cut where it is long."""
+    """A value in YAML notation, truncated if it is long."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -268,7 +268,7 @@ def shown(value: Any) -> str:
     if isinstance(value, int | float):
         return f"{value!r:.24}"
     if isinstance(value, str):
-        # A cut URL would have no "@", by which a password is found.
+        # Redact first: a truncated URL may lose the "@" that identifies its password.
         return f"text {without_passwords(value)[:40]!r}"
     if isinstance(value, list | dict):
         return "a list" if isinstance(value, list) else "a block"

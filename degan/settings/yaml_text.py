@@ -1,4 +1,4 @@
-"""YAML text to plain values and back, as people mean it; what two readers of YAML would read differently is refused.
+"""Reads and writes YAML. Notation on which YAML parsers disagree is refused.
 
 The file may come from someone else. So the reader uses the safe loader, limits the size and refuses aliases (an alias
 can blow a small file up to gigabytes). No message quotes a line of the file, because a line may have a password.
@@ -30,7 +30,7 @@ _OCTAL, _SEXAGESIMAL, _EXPONENT = "degan:octal", "degan:sexagesimal", "degan:exp
 
 
 class _MisfitError(yaml.MarkedYAMLError):
-    """YAML that an experiment may not have. Only its own words are in the message, and short values."""
+    """YAML that is not allowed in an experiment. The message quotes only short values."""
 
     def __init__(self, problem: str, at: Any) -> None:
         """`at` is the node or the event with the problem."""
@@ -40,7 +40,7 @@ class _MisfitError(yaml.MarkedYAMLError):
 class _Loader(yaml.SafeLoader):
     """PyYAML's safe loader with the table above."""
 
-    # None of YAML 1.1's: `_RULES` has all.
+    # `_RULES` replaces all resolvers of YAML 1.1.
     yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
@@ -68,7 +68,7 @@ class _Loader(yaml.SafeLoader):
         return super().construct_mapping(node, deep)
 
     def construct_number(self, node: yaml.ScalarNode) -> int | float:
-        """A number with an exponent; a whole one may stand for a whole number."""
+        """A number with an exponent, as an integer if it has no fractional part."""
         value = float(node.value.replace("_", ""))
         return int(value) if value.is_integer() and abs(value) < 2**53 and "-" not in node.value[1:] else value
 
@@ -89,7 +89,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Dumper(yaml.SafeDumper):
-    """The counterpart of `_Loader`: a text that a loader of YAML 1.1 or ours reads as anything else gets quotes."""
+    """The counterpart of `_Loader`: it quotes each string that YAML 1.1 or `_Loader` would read as another type."""
 
 
 # A text in quotes, or wide and non-breaking spaces where YAML needs plain ones. Within a word they belong to a name.
@@ -97,7 +97,7 @@ _HARD = "[\u00a0\u2007\u202f\u3000]+"
 _HARD_SPACES = re.compile(rf"""("[^"\n]*"|'[^'\n]*')|(?<![^ \t\n:,\[{{-]){_HARD}|{_HARD}(?=[ \t]*(?:#|\n|\Z))""")
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 _NUMBER = "-+0123456789"
-# The kind of a plain text, its pattern, and the characters that it begins with; the first pattern that fits counts.
+# Tag, pattern and possible first characters of each kind of plain scalar; the first match wins.
 _RULES = (
     (f"{_YAML}bool", "yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", "yYnNtTfFoO"),
     (f"{_YAML}null", "~|null|Null|NULL", "~nN"),
@@ -124,8 +124,8 @@ def parse(text: str, where: str = "settings") -> Any:
         where: the file, or the option; the beginning of the message.
 
     Raises:
-        SettingsError: not YAML, too large, with aliases, with a key that is given twice, or with a text that is read
-            in two ways. The message names the line where there are several.
+        SettingsError: not YAML, too large, with aliases, with a key that is given twice, or with an ambiguous scalar.
+            The message names the line where there are several.
     """
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
         raise SettingsError(f"{where}: larger than {MAX_BYTES} bytes; this is not an experiment file")
@@ -172,5 +172,5 @@ def _shown(error: Exception, text: str) -> tuple[int, str]:
 
 
 def _is_token(quoted: str) -> bool:
-    """Whether a quotation in a message of PyYAML is a sign of YAML; a word of the file may be a password."""
+    """Whether a quotation in a message of PyYAML is YAML punctuation; a word of the file may be a password."""
     return len(quoted) == 1 or quoted.startswith("<")

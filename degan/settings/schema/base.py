@@ -26,7 +26,7 @@ Weight = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
 Fraction = Annotated[float, msgspec.Meta(ge=0, lt=1)]
 Share = Annotated[float, msgspec.Meta(gt=0, le=1)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=1e7)]
-# The name is a folder's name as well, so not "..". The pattern ends with \Z, because $ accepts a line end.
+# The name is also a folder name, so ".." is excluded. The pattern ends with \Z because $ matches before a newline.
 Name = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
 
 

@@ -13,7 +13,7 @@ import msgspec
 from degan.errors import DataError, SettingsError
 from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
 
-# The data sets that have points in the plane.
+# The datasets of points in the plane.
 POINTS = ("gaussian-ring", "gaussian-grid")
 # The datasets that come from a site's own files; only these can be declared.
 OF_SITES = ("folder", "own")

@@ -1,7 +1,7 @@
 """One experiment: all blocks together, and the checks that need more than one block.
 
 A block with a `name` (or a split's `kind`) is a tagged union: the tag picks the struct, and the struct says which
-other keys are allowed. `degan/` looks a model, a data set or a mode up by the same tag.
+other keys are allowed. Models, datasets and modes are looked up by the same tag.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def deals_samples(self) -> bool:
-        """Whether the samples are dealt to the workers, so that each has others where their number changes."""
+        """Whether one dataset is split among the workers, so that the shards depend on their number."""
         return self.data.split.__struct_config__.tag != "own"
 
     @property
@@ -149,23 +149,23 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def gan(self) -> AnyModel:
-        """`model`, for code that runs with a GAN alone."""
+        """`model`, for code that only runs with a GAN."""
         assert self.model is not None, "the experiment trains a classifier"
         return self.model
 
     @property
     def classifying(self) -> AnyClassifier:
-        """`classifier`, for code that runs with a classifier alone."""
+        """`classifier`, for code that only runs with a classifier."""
         assert self.classifier is not None, "the experiment trains a GAN"
         return self.classifier
 
     def mode_as(self, kind: type[OfMode]) -> OfMode:
-        """The settings of the mode, for code that runs in one kind of mode alone."""
+        """The settings of the mode, for code that only runs in that mode."""
         assert isinstance(self.mode, kind), f"{self.mode.algorithm} has no settings of {kind.__name__}"
         return self.mode
 
     def place_on_host(self, worker: int) -> int:
-        """How many workers of a lower number have their Redis on the same host, and so are there themselves."""
+        """The worker's index among the workers on its host, judged by the hosts of their Redis URLs."""
         if isinstance(self.peers, int):
             return worker
         nodes = [parse(url, "peers") for url in self.peers]
@@ -223,7 +223,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return self.run.snapshot_every if every is None else every
 
     def check_networks(self) -> None:
-        """Refuse settings of which no network can be made. A stored run has to pass nothing else.
+        """Refuse settings from which no network can be built. This is the only check for a stored run.
 
         Raises:
             SettingsError: names the key.
@@ -258,7 +258,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             raise SettingsError(f"data.size: {self.data.size}, but image_size is {given}; give one of them")
 
     def _check_loss(self) -> None:
-        """Refuse a bound that the loss has no use for."""
+        """Refuse weight clipping with a loss that does not use it."""
         if self.regularisation.weight_clip and self.loss != "wasserstein_gp":
             raise SettingsError(
                 f"regularisation.weight_clip: bounds the critic of the Wasserstein distance, and loss is {self.loss}; "
@@ -342,7 +342,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             )
 
     def _check_samples(self) -> None:
-        """Refuse networks that look at other samples than the data has."""
+        """Refuse networks whose inputs do not match the samples."""
         block = "model" if self.classifier is None else "classifier"
         is_of_ratings = isinstance(self._network, MatrixFactorisation)
         if self.data.name == "movielens" and not is_of_ratings:

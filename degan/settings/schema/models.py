@@ -100,7 +100,7 @@ class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
 
     @property
     def latent(self) -> int:
-        """The network knows its own, which follows from the channels."""
+        """Unused: the network derives its latent size from the channels."""
         return 0
 
 
@@ -263,7 +263,7 @@ class Optimiser(Settings, frozen=True):
 
     @property
     def decay(self) -> float:
-        """`weight_decay`; without a value that of torch's class."""
+        """`weight_decay`, or the default of the torch optimiser."""
         return self.weight_decay if self.weight_decay is not None else 0.01 if self.algorithm == "adamw" else 0.0
 
     def check(self) -> None:

@@ -10,7 +10,7 @@ from degan.settings.schema.base import Added, Positive, Private, Settings
 
 # In a sum of two, each site would learn the other's term.
 LEAST_SITES = 3
-# The cards of so many sites fit into one announcement.
+# The public keys of this many sites fit into one announcement.
 MOST_SITES = 200
 
 Fingerprint = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{4}(-[0-9a-f]{4}){7}\Z")]
@@ -45,7 +45,7 @@ class Privacy(Settings, frozen=True):
         return self.secure_sum is not None
 
     def least_sites(self, workers: int) -> int:
-        """The least number of terms in a secure sum, in a run with so many workers."""
+        """The least number of terms in a secure sum, in a run with this many workers."""
         assert self.secure_sum is not None, "the run has a secure sum"
         return max(LEAST_SITES, workers) if self.secure_sum == "all" else self.secure_sum
 

@@ -17,6 +17,6 @@ InRounds = Federated | MultiDiscriminator
 
 
 def in_rounds(mode: Mode) -> InRounds:
-    """The settings of a mode, for code that runs in rounds alone."""
+    """The settings of a mode, for code that only runs in modes with rounds."""
     assert isinstance(mode, InRounds), f"{mode.algorithm} has no rounds"
     return mode

@@ -25,7 +25,7 @@ class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
     without a value 1 where two workers can swap.
     """
 
-    # The rounds as those of `Federated`: all workers take part with one step, and have the same weight.
+    # The round settings of `Federated` are fixed here: all workers take one step, and have equal weight.
     fraction = 1.0
     cohort = None
     sampling = "uniform"
@@ -64,7 +64,7 @@ class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
 
     @property
     def standby(self) -> int:
-        """As of `Federated`: the workers that may lead read the generator in every so many rounds."""
+        """As in `Federated`: candidates for leader read the generator once in this many rounds."""
         return self.state_every
 
     @property

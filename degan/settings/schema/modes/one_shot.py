@@ -1,4 +1,4 @@
-"""Settings of the mode one_shot, and of every algorithm whose workers speak once, after the last step."""
+"""Settings of the mode one_shot, and of every algorithm whose workers communicate once, after the last step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Recipe(NamedTuple):
-    """How a batch of pictures is drawn out of the teachers: steps, their rate, and the weights of the terms."""
+    """Hyperparameters of the model inversion: steps, learning rate, and the weights of the loss terms."""
 
     updates: int
     lr: float
@@ -25,7 +25,7 @@ class Recipe(NamedTuple):
     bn: float
 
 
-# `custom` is that of the report, `paper` that of Yin et al.; `small` is for small pictures on a CPU.
+# `custom` is that of the report, `paper` that of Yin et al.; `small` is for small images on a CPU.
 PRESETS = {
     "custom": Recipe(1000, 0.1, 1e-3, 0.0, 10.0),
     "paper": Recipe(2000, 0.05, 2.5e-5, 3e-8, 10.0),
@@ -153,7 +153,7 @@ class AtTheEnd(ModeSettings, frozen=True, tag="at_the_end"):
         return Traits(exchanges_at_end=True)
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse settings that do not fit together: here there are none."""
+        """All combinations of these settings are valid."""
 
 
 class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
