@@ -194,7 +194,7 @@ def use(given: str | None) -> None:
     if given == file and not is_task(parts):
         for name in helper_names.also_used(file, [name for name in TASK if name in parts]):
             warn(
-                f"{path.name}: {name} trains or measures your classifier, although other code uses it too; to confirm "
+                f"{path.name}: {name} trains or evaluates your classifier, although other code uses it too; to confirm "
                 f"that, pass {_listing(file, parts.keys())}, and leave out {name}={name} if it is a helper"
             )
 
@@ -333,7 +333,7 @@ def check_used(settings: Experiment) -> None:
     for name, is_used in used.items():
         if name in code.unread and not is_used:
             raise UsageError(
-                f"--code {code.name}: {name} is there only after the file has run, and the settings do not ask for it; "
+                f"--code {code.name}: {name} is defined only at run time, so the settings do not use it; "
                 f"define it at the top of the file, or import it by its name: from MODULE import {name}"
             )
     if settings.classifier is None and (unused := [name for name in TASK if name in code.parts]):
@@ -619,7 +619,7 @@ def _told(error: BaseException) -> str:
     if isinstance(error, sqlite3.ProgrammingError) and "thread" in lines:
         lines += " Open it with check_same_thread=False; one thread at a time reads."
     if isinstance(error, SystemExit):
-        lines += '; a script reads the command line behind `if __name__ == "__main__":`, for workers have another one'
+        lines += '; parse the command line under `if __name__ == "__main__":`, since workers have other arguments'
     told = traceback.TracebackException.from_exception(error)
     frames = [frame for frame in told.stack if not _is_ours(frame.filename)]
     told.stack = traceback.StackSummary.from_list(frames)

@@ -65,7 +65,7 @@ def _check_settings(family: Iterable[Class | None], settings: set[str]) -> None:
                 raise each.misfit(line, "a setting has this name; choose another one for the method", name)
         for attribute in _of_self(each):
             if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):
-                problem = "this is a setting, which stays as it is; keep what changes under another name"
+                problem = "this is a setting, which is read-only; keep changing state under another name"
                 raise each.misfit(attribute, problem, attribute.attr)
 
 

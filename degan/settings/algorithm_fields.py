@@ -94,7 +94,7 @@ def _type(one: Class, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
     except (TypeError, ValueError, SyntaxError):
         known = ", ".join(["Literal", *TYPES])
         problem = f"{ast.unparse(annotation)} is not a valid type for a setting; known: {known}, and | None"
-        raise one.misfit(line, f"{problem}. Arrays and other state begin in start()", name) from None
+        raise one.misfit(line, f"{problem}. Create arrays and other state in start()", name) from None
     return kind
 
 

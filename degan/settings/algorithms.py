@@ -110,10 +110,12 @@ def of_class(loaded: type) -> Own:
     one = syntax_trees.text_of(loaded)
     if one is None:
         # A notebook records the source cell of a method, but not that of a class.
-        raise UsageError(f"algorithm: the text of {loaded.__name__} is not found; give it a method, or a file")
+        raise UsageError(
+            f"algorithm: the source of {loaded.__name__} cannot be found; add a method to it, or define it in a file"
+        )
     struct = _checked(one, loaded.__name__, ())
     if struct is None:
-        raise one.misfit(one.node, "derives from no class of degan.algorithms")
+        raise one.misfit(one.node, "must derive from a class of degan.algorithms, such as OnRounds")
     return {tag_of(loaded.__name__): struct}
 
 
@@ -132,7 +134,7 @@ def _check_name(one: Class, name: str, others: Iterable[str]) -> None:
         raise one.misfit(one.node, f"the name {taken} is taken; choose another one")
     same = [line for line in one.tree.body if isinstance(line, ast.ClassDef) and line.name == one.node.name]
     if one.node in same and len(same) > 1:
-        raise one.misfit(one.node, f"the name is that of another class, in line {same[0].lineno}; rename one of them")
+        raise one.misfit(one.node, f"another class has the same name, in line {same[0].lineno}; rename one of them")
 
 
 def in_library() -> list[str]:

@@ -85,7 +85,7 @@ def parted(given: str) -> tuple[str, dict[str, str]]:
     pairs = [pair.partition("=") for pair in listed.split(",")]
     known = (*NAMES, ALGORITHM)
     if wrong := [name for name, _, own in pairs if name not in known or not own.isidentifier()]:
-        raise UsageError(f"--code {given}: {wrong[0]!r} is not one of {', '.join(known)} with the name of yours")
+        raise UsageError(f"--code {given}: expected PART=NAME with a PART of {', '.join(known)}, found {wrong[0]!r}")
     return file + ENDING, {name: own for name, _, own in pairs}
 
 

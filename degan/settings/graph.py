@@ -61,7 +61,7 @@ def graph_of(settings: Experiment) -> Graph:
         if lonely or (is_dynamic and kind_of(block) != "regular"):
             who = f"worker {lonely[0]} has" if lonely else "a worker may have"
             raise UsageError(
-                f"mode.noise.kind: the noises of zip cancel among two neighbours or more, and {who} only one; set "
+                f"mode.noise.kind: zip needs at least two neighbours for its noise to cancel, but {who} only one; set "
                 "mode.noise.own_noise: true, or choose another graph"
             )
     if graph.is_large and mode.gossip == "chebyshev":
@@ -73,7 +73,9 @@ def graph_of(settings: Experiment) -> Graph:
 def _warn_of_gap(workers: int) -> None:
     """Cached, so that a worker warns once although it builds its graph several times."""
     fix = "mode.gossip: plain starts at once"
-    log.warning("mode.gossip: chebyshev needs the gap of %s workers, which may take minutes; %s", f"{workers:,}", fix)
+    log.warning(
+        "mode.gossip: chebyshev needs the spectral gap of %s workers, which may take minutes; %s", f"{workers:,}", fix
+    )
 
 
 def _read(path: str, workers: int) -> Edges:
@@ -86,5 +88,5 @@ def _edges(content: str, workers: int, path: str) -> Edges:
     plain = re.sub("#.*", "", content)
     listed = edges_of(text_files.rows(plain, f"mode.graph: {path}", "\t;, "), workers, path)
     if listed.has_more:
-        log.warning("mode.graph: %s: an edge is two workers; what stands behind them, as a weight, is ignored", path)
+        log.warning("mode.graph: %s: an edge is two workers; further columns, such as weights, are ignored", path)
     return listed.edges

@@ -111,7 +111,7 @@ def _check_data(settings: Experiment) -> None:
         )
     for key, value in {"classes": data.classes, "channels": data.channels}.items():
         if data.name == "folder" and not value:
-            raise SettingsError(f"data.{key}: with privacy.epsilon nothing public may follow from the data; declare it")
+            raise SettingsError(f"data.{key}: with privacy.epsilon it must not be inferred from the data; declare it")
 
 
 def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:

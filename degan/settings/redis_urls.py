@@ -116,14 +116,14 @@ def parse(url: str, where: str) -> Address:
     _check_tls(options, refuse)
     socket = unquote(options.get("socket", ""))
     if "socket" in options and not (socket.startswith("/") and socket.isprintable() and not set(socket) & set('"\\')):
-        raise refuse("the option socket is the whole path of a unix socket: ?socket=/run/redis.sock")
+        raise refuse("the option socket must be an absolute path: ?socket=/run/redis.sock")
     return Address(scheme, host, port, _database(path.strip("/"), refuse), socket, seat)
 
 
 def _check_tls(options: dict[str, str], refuse: Refuse) -> None:
     for name, (pattern, expected) in _TLS.items():
         if name in options and not re.fullmatch(pattern, unquote(options[name]), re.IGNORECASE):
-            raise refuse(f"the option {name} of a rediss:// URL is {expected}")
+            raise refuse(f"the option {name} of a rediss:// URL must be {expected}")
     if "ssl_keyfile" in options and "ssl_certfile" not in options:
         raise refuse("the option ssl_keyfile needs ssl_certfile, the certificate of that key")
 

@@ -44,7 +44,9 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
             continue
         if key in GONE:
             if is_start and value != GONE[key]:
-                raise SettingsError(f"{key}: there is no {value!r}, only what was {GONE[key]!r}; remove it")
+                raise SettingsError(
+                    f"{key}: unknown value {value!r}; this setting is now always {GONE[key]!r}, so remove it"
+                )
             _warn(is_start, f"{key}: it is always {GONE[key]} now; remove it")
             continue
         if key in KEYS and KEYS[key] in flat:

@@ -29,14 +29,14 @@ def listed(peers: Any) -> Any:
         raise SettingsError(f"peers.{strange[0]}: unknown key; a relay has relay: URL and seats: a number, or names")
     url, seats = peers.get("relay"), peers.get("seats")
     if not isinstance(url, str):
-        raise SettingsError("peers.relay: the URL of the Redis that all workers reach, as rediss://host:6379")
+        raise SettingsError("peers.relay: expected the URL of the Redis that all workers reach, as rediss://host:6379")
     if isinstance(seats, int) and not isinstance(seats, bool) and 1 <= seats <= MOST:
         return [url] * seats
     if not isinstance(seats, list) or not seats or not all(isinstance(seat, str) for seat in seats):
-        raise SettingsError("peers.seats: how many workers there may be, or a list of their names")
+        raise SettingsError("peers.seats: expected the number of seats, or a list of their names")
     for index, seat in enumerate(seats):
         if not NAME.fullmatch(seat):
-            raise SettingsError(f"peers.seats[{index}]: a name has letters, digits, '.', '_' and '-'")
+            raise SettingsError(f"peers.seats[{index}]: a name may only have letters, digits, '.', '_' and '-'")
         if seat in seats[:index]:
             raise SettingsError(f"peers.seats[{index}]: the name {seat} is listed twice; rename one seat")
     return [f"{url}#{seat}" for seat in seats]

@@ -61,7 +61,7 @@ def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
         those = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
         raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {those}; add sites")
     if workers > MOST_SITES:
-        raise SettingsError(f"privacy.secure_sum: is for at most {MOST_SITES} sites, but there are {workers}")
+        raise SettingsError(f"privacy.secure_sum: supports at most {MOST_SITES} sites, but there are {workers}")
 
 
 def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, object, str, str]]:

@@ -73,7 +73,7 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
         if name in found:
             _check_private(found[name])
     if (CERTIFICATE in found) != (KEY in found):
-        raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}")
+        raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}; both are needed")
     return Secrets(
         user=user_of(worker),
         password=_password(found[PASSWORD]) if PASSWORD in found else None,
@@ -96,12 +96,12 @@ def _check_private(path: Path) -> None:
 def _password(path: Path) -> str:
     password = text_files.read(path, f"security.folder: {path}", MAX_FILE_BYTES).strip()
     if not password or not password.isprintable() or not password.isascii():
-        raise UsageError(f"security.folder: {path} has no password in it; it is one line of letters, digits and signs")
+        raise UsageError(f"security.folder: {path} has no password in it; expected one line of printable ASCII")
     return password
 
 
 def _run_key(path: Path) -> bytes:
     key = text_files.read(path, f"security.folder: {path}", MAX_FILE_BYTES).strip()
     if not re.fullmatch("[0-9a-fA-F]{64}", key):
-        raise UsageError(f"security.folder: {path} is not a run key, which has 64 hexadecimal digits")
+        raise UsageError(f"security.folder: {path} is not a run key; expected 64 hexadecimal digits")
     return bytes.fromhex(key)

@@ -107,7 +107,7 @@ def parsed(file: str | Path) -> ast.Module:
         raise UsageError(f"--code {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:
         where = f", line {error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
-        raise UsageError(f"--code {file}{where}: no Python: {getattr(error, 'msg', None) or error}") from None
+        raise UsageError(f"--code {file}{where}: not valid Python: {getattr(error, 'msg', None) or error}") from None
 
 
 @functools.lru_cache(maxsize=64)

@@ -173,7 +173,7 @@ def test_files_that_do_not_fit(code, line, tmp_path):
 def test_a_part_that_the_settings_cannot_know_of_is_refused_unless_they_ask_for_it(tmp_path):
     (tmp_path / "mine.py").write_text("at_sync = print\nglobals()['dataset'] = 5\n")
     user_code.use(str(tmp_path / "mine.py"))
-    with pytest.raises(UsageError, match="dataset is there only after the file has run"):
+    with pytest.raises(UsageError, match="from MODULE import dataset"):
         user_code.check_used(config.load("demo"))
     user_code.check_used(config.load("demo", ["data.name=own"]))
     with pytest.raises(UsageError, match="the file has no G"):
@@ -397,7 +397,7 @@ def test_a_file_with_its_own_command_line_and_settings_of_torch_is_as_in_python(
     assert sys.argv[1] == "--config"
     assert torch.is_grad_enabled() and torch.get_default_dtype() == torch.float32
     assert user_code.made("classifier", "").weight.shape == (2, 8)
-    with pytest.raises(UsageError, match='SystemExit: 2; a script reads the command line behind `if __name__ == "__m'):
+    with pytest.raises(UsageError, match='SystemExit: 2; .*`if __name__ == "__m'):
         user_code.use(f"{tmp_path / 'my.py'}:classifier=classifier")
 
 

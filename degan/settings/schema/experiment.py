@@ -261,7 +261,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         """Refuse weight clipping with a loss that does not use it."""
         if self.regularisation.weight_clip and self.loss != "wasserstein_gp":
             raise SettingsError(
-                f"regularisation.weight_clip: bounds the critic of the Wasserstein distance, and loss is {self.loss}; "
+                f"regularisation.weight_clip: applies only to the Wasserstein loss, but loss is {self.loss}; "
                 "set loss: wasserstein_gp, or weight_clip: 0"
             )
 
@@ -278,8 +278,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
                 raise SettingsError(f"{key}: needs a GAN with classes; set conditional: true, or leave it out")
         if self.regularisation.reconstruction and mode.traits.uses_peer_discriminators:
             raise SettingsError(
-                f"regularisation.reconstruction: in mode {mode.__struct_config__.tag} the generator learns from "
-                "discriminators alone; set it to 0, or choose another mode"
+                f"regularisation.reconstruction: in mode {mode.__struct_config__.tag} the generator learns only from "
+                "discriminators; set it to 0, or choose another mode"
             )
         if self.regularisation.warm_start and not self.regularisation.reconstruction:
             raise SettingsError(
@@ -293,13 +293,19 @@ class Experiment(Settings, frozen=True, kw_only=True):
         """Refuse a schedule that is too long for the run, and settings that the mode has no use for."""
         warm_up = self.optimiser.warm_up
         if warm_up >= self.run.steps:
-            raise SettingsError(f"optimiser.warm_up: {warm_up} steps, but the run ends after {self.run.steps}")
+            raise SettingsError(
+                f"optimiser.warm_up: {warm_up} steps, but the run ends after {self.run.steps}; lower it"
+            )
         if self.run.patience and not self.run.evaluate_every:
-            raise SettingsError("run.patience: counts evaluations, and run.evaluate_every is 0; set it above 0")
+            raise SettingsError("run.patience: counts evaluations, but run.evaluate_every is 0; set it above 0")
         has_noise = self.mode.traits.has_noise
         if self.run.patience and (has_noise or self.mode.traits.evolves or self.mode.traits.exchanges_at_end):
-            why = "with mode.noise no figure leaves" if has_noise else "in this mode the workers have no common model"
-            raise SettingsError(f"run.patience: the workers cannot agree on an early end, because {why}; leave it out")
+            why = (
+                "with mode.noise no metric is shared" if has_noise else "in this mode the workers have no common model"
+            )
+            raise SettingsError(
+                f"run.patience: the workers cannot agree on early stopping, because {why}; leave it out"
+            )
         if self.keep_local and (self.mode.traits.evolves or self.mode.traits.distils):
             raise SettingsError(
                 f"keep_local: mode {self.mode.__struct_config__.tag} sends whole networks and averages none; "
@@ -338,7 +344,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if needed := [fix for fix, is_needed in fixes.items() if is_needed]:
             raise SettingsError(
                 "classifier.name: pretrained is computed exactly, in one round of all workers; set "
-                f"{' and '.join(needed)}, or classifier.fine_tune: true to train on from there"
+                f"{' and '.join(needed)}, or classifier.fine_tune: true to continue training from there"
             )
 
     def _check_samples(self) -> None:
@@ -362,7 +368,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
             self._check_loss()
             self._check_recipe()
             if self.run.personal:
-                raise SettingsError("run.personal: is for classifiers and custom models, not for a GAN; leave it out")
+                raise SettingsError(
+                    "run.personal: applies to classifiers and custom models, not to a GAN; leave it out"
+                )
             if "utility" in self.run.metrics and not self.conditional:
                 raise SettingsError(
                     "run.metrics: utility needs labelled samples; set conditional: true, or leave utility out"
@@ -382,4 +390,4 @@ class Experiment(Settings, frozen=True, kw_only=True):
         for name in ("loss", "regularisation", "conditional", "class_statistics"):
             if getattr(self, name) != defaults[name]:
                 fix = "for a classifier, write a function loss in --code" if name == "loss" else "leave it out"
-                raise SettingsError(f"{name}: belongs to GANs; {fix}")
+                raise SettingsError(f"{name}: applies only to GANs; {fix}")

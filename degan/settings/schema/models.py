@@ -270,7 +270,7 @@ class Optimiser(Settings, frozen=True):
         """Raises SettingsError: the algorithm has no use for a setting."""
         if self.momentum and self.algorithm != "sgd":
             raise SettingsError(
-                f"optimiser.momentum: belongs to sgd, and {self.algorithm} has optimiser.betas; set "
+                f"optimiser.momentum: applies only to sgd ({self.algorithm} uses optimiser.betas); set "
                 "optimiser.algorithm: sgd, or leave it out"
             )
 

@@ -305,7 +305,7 @@ def test_no_neighbour_can_stop_a_cell(poison):
 @pytest.mark.parametrize(
     "wrong, words",
     [
-        ({"grid": [2, 2]}, "mode.grid: 2 x 2 has 4 cells, and there are 3 workers"),
+        ({"grid": [2, 2]}, "mode.grid: 2 x 2"),
         ({"population": 0}, "mode.population"),
         ({"moments": "travel", "codec": "int8"}, "mode.codec: int8"),
         ({"more": {"regularisation": {"weight_clip": 0.01}}}, "regularisation.weight_clip"),

@@ -255,7 +255,7 @@ def test_a_graph_that_does_not_exist_is_one_line(graph, tmp_path, monkeypatch, c
 @pytest.mark.parametrize("graph", [STAR, {"kind": "small_world", "degree": 2, "dynamic": True}], ids=str)
 def test_zip_needs_two_neighbours_or_noise_for_the_worker_itself(graph):
     noise = {"kind": "zip", "std": 1.0}
-    with pytest.raises(UsageError, match="cancel among two neighbours or more"):
+    with pytest.raises(UsageError, match="mode.noise.kind: .*mode.noise.own_noise"):
         graph_of(settings_of(5, graph=graph, noise=noise))
     graph_of(settings_of(5, graph=graph, noise=noise | {"own_noise": True}))
     graph_of(settings_of(5, graph=RING, noise=noise))

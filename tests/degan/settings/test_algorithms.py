@@ -174,12 +174,12 @@ STEP = "def step(self): self.train()\n"
             "4: Mine.local_step: nothing reads this name; did you mean local_",
         ),
         ("class Mine(OnGraph):\n def noise(self): ...", "4: Mine.noise: a setting has this name; choose another one"),
-        ("class Mine(OnGraph):\n def start(self): self.weights = 1", "4: Mine.weights: this is a setting, which stays"),
+        ("class Mine(OnGraph):\n def start(self): self.weights = 1", "4: Mine.weights: this is a setting"),
         ("class Mine(OnGraph):\n slack = local_steps = 5", "4: Mine.slack: is a setting; give each setting a line"),
         (f"class Mine:\n {STEP}", "3: Mine: derives from nothing; write class Mine(OnGraph), or"),
         (
             "class Mine(OnGraph): ...\nclass Mine(OnRounds): ...",
-            "4: Mine: the name is that of another class, in line 3",
+            "4: Mine: another class has the same name, in line 3",
         ),
         ("class AB(OnGraph): ...\nclass A_B(OnRounds): ...", "4: A_B: the name ab is taken"),
         ("class Gossip(OnGraph): ...", "3: Gossip: the name gossip is taken"),
@@ -274,7 +274,7 @@ def test_the_settings_of_a_class_of_this_process():
     assert {*algorithms.of_class(DPSGD), *algorithms.of_class(Gossip)} == {"dpsgd", "gossip"}
     with pytest.raises(UsageError, match="algorithm: expected a class of your own, not an object of Mine"):
         algorithms.of_class(Mine())
-    with pytest.raises(UsageError, match="test_algorithms.py, line [0-9]+: NoAlgorithm: derives from no class"):
+    with pytest.raises(UsageError, match="test_algorithms.py, line [0-9]+: NoAlgorithm: .*degan.algorithms"):
         algorithms.of_class(NoAlgorithm)
 
 

@@ -39,8 +39,8 @@ def test_functions_take_the_place_of_blocks(code, changed, tmp_path):
         ("def generator(): ...", "a GAN needs both networks, and the function discriminator is missing"),
         (GAN + "classifier = 1", "has a GAN and a classifier"),
         ("x = 1", "defines none of generator, discriminator, classifier, model, loss"),
-        ("x = 1\ndef f(:", "mine.py, line 2: no Python: "),
-        ("x = '\0'", "no Python: "),
+        ("x = 1\ndef f(:", "mine.py, line 2: not valid Python: "),
+        ("x = '\0'", "not valid Python: "),
     ],
 )
 def test_a_file_that_does_not_fit_is_one_line(code, line, tmp_path):
@@ -54,7 +54,7 @@ def test_functions_may_have_other_names(tmp_path):
     (tmp_path / "mine.py").write_text("G = D = print")
     given = f"{tmp_path}/mine.py:generator=G,discriminator=D"
     assert code_option.overrides(given) == ["model.name=own", "classifier=null"]
-    with pytest.raises(UsageError, match="'maker' is not one of generator, "):
+    with pytest.raises(UsageError, match="generator, .*'maker'"):
         code_option.overrides(f"{tmp_path}/mine.py:maker=G")
 
 

@@ -113,8 +113,8 @@ WRONG = {
     "peers: [localhost:6379]": "peers[0]: not a Redis URL; write redis://host:6379",
     "peers: [redis://a, 5]": "peers[1]: expected text, got whole number",
     "1: 2": "1: unknown key",
-    "mode: {name: partial_exchange, remote: late}": "mode.remote: there is no 'late', only",
-    "bus: {minority: flee}": "bus.minority: there is no 'flee', only",
+    "mode: {name: partial_exchange, remote: late}": "mode.remote: unknown value 'late'",
+    "bus: {minority: flee}": "bus.minority: unknown value 'flee'",
     '"a\\nb\\e[31m": 2': "a b",
 }
 

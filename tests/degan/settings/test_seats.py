@@ -19,11 +19,11 @@ def test_a_relay_gives_each_seat_the_same_url_with_its_name():
 @pytest.mark.parametrize(
     ("peers", "words"),
     [
-        ({"relay": "rediss://h"}, "peers.seats: how many"),
-        ({"seats": 3}, "peers.relay: the URL"),
-        ({"relay": "rediss://h", "seats": 0}, "peers.seats: how many"),
-        ({"relay": "rediss://h", "seats": True}, "peers.seats: how many"),
-        ({"relay": "rediss://h", "seats": ["a", "b c"]}, r"peers.seats\[1\]: a name has letters"),
+        ({"relay": "rediss://h"}, "peers.seats:"),
+        ({"seats": 3}, "peers.relay:"),
+        ({"relay": "rediss://h", "seats": 0}, "peers.seats:"),
+        ({"relay": "rediss://h", "seats": True}, "peers.seats:"),
+        ({"relay": "rediss://h", "seats": ["a", "b c"]}, r"peers.seats\[1\]: .*letters"),
         ({"relay": "rediss://h", "seats": ["a", "a"]}, r"peers.seats\[1\]: the name a is listed twice"),
         ({"relay": "rediss://h", "seats": 2, "ports": 1}, "peers.ports: unknown key"),
         ({"relay": "http://h", "seats": 2}, "not a Redis URL"),

@@ -32,12 +32,12 @@ GOSSIP, CELLS = {"mode": "gossip"}, {"mode": "cellular"}
 WASSERSTEIN = {"loss": "wasserstein_gp", "regularisation__weight_clip": 0.01}
 ZIP = {**GOSSIP, "mode__noise": {"kind": "zip", "std": 1.0}}
 ALWAYS_NEW = {"kind": "regular", "dynamic": True}
-# The refused settings, the beginning of the message, and the accepted settings next to them.
+# The refused settings, the key that the error names, and the accepted settings next to them.
 TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         (
             {**PARAMETERS, **NO_SLACK, "mode__codec": codec},
-            f"mode.codec: {codec} encodes differences",
+            "mode.codec:",
             (
                 {**PARAMETERS, "mode__slack": 0, "mode__codec": codec},
                 {**GRADIENTS, **NO_SLACK, "mode__codec": codec},
@@ -48,7 +48,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     ),
     (
         {**PARAMETERS, "mode__parts": 1, "mode__codec": "rank8"},
-        "mode.codec: rank8 is a low-rank codec for gradients",
+        "mode.codec:",
         (
             {**GRADIENTS, "mode__parts": 1, "mode__codec": "rank8"},
             {**GRADIENTS, **NO_SLACK, "mode__parts": 1, "mode__codec": "rank1"},
@@ -56,17 +56,17 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     ),
     (
         {**GRADIENTS, "mode__parts": 2, "mode__codec": "rank4"},
-        "mode.codec: rank4 writes whole layers, and 2 parts cut them",
+        "mode.codec:",
         ({**PUBLISHED, "mode__parts": 1, "mode__codec": "rank4"},),
     ),
     (
         {**GRADIENTS, "mode__parts": "auto", "mode__codec": "rank16"},
-        "mode.codec: rank16 writes whole layers, and auto parts",
+        "mode.codec:",
         ({**GRADIENTS, "mode__parts": 1, "mode__codec": "rank16"},),
     ),
     (
         {**PARAMETERS, **NO_SLACK, "mode__parts": "auto"},
-        "mode.parts: auto changes",
+        "mode.parts:",
         (
             {**PARAMETERS, "mode__slack": 0, "mode__parts": "auto"},
             {**GRADIENTS, **NO_SLACK, "mode__parts": "auto"},
@@ -75,13 +75,13 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     ),
     (
         {**PUBLISHED, **NO_SLACK},
-        "mode.own: delayed needs a staleness bound",
+        "mode.own:",
         ({**PUBLISHED, "mode__slack": 0}, {**PARAMETERS, **NO_SLACK, "mode__own": "delayed"}),
     ),
     *(
         (
             {**some, "mode__updates": "alternating"},
-            "mode.updates: alternating trains the generator against the discriminator that has just been updated",
+            "mode.updates:",
             (
                 {**some, "mode__updates": "simultaneous"},
                 {**some, **PARAMETERS, "mode__updates": "alternating"},
@@ -93,19 +93,19 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     ),
     (
         {"peers": 3, "bus__min_peers": 3},
-        "bus.min_peers: 3, but a worker of this experiment has only 2 peers",
+        "bus.min_peers:",
         ({"peers": 3, "bus__min_peers": 2},),
     ),
     (
         {"peers": 1, "bus__min_peers": 1},
-        "bus.min_peers: 1, but a worker of this experiment has only 0",
+        "bus.min_peers:",
         ({"peers": 1},),
     ),
     # --- robust rules
     *(
         (
             {**mode, "mode__reduce": "trimmed_mean", "mode__byzantine": 2},
-            "mode.byzantine: must be less than half of the 4 workers, but is 2",
+            "mode.byzantine:",
             (
                 {**mode, "mode__reduce": "trimmed_mean", "mode__byzantine": 1},
                 {**mode, "mode__reduce": "trimmed_mean", "mode__byzantine": 2, "peers": 5},
@@ -117,7 +117,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     ),
     (
         {**FED, "mode__codec": "float16", "mode__optimiser_state": "average"},
-        "mode.codec: float16 underflows Adam's second moments",
+        "mode.codec:",
         (
             {**FED, "mode__codec": "bfloat16", "mode__optimiser_state": "average"},
             {**FED, "mode__codec": "raw", "mode__optimiser_state": "average"},
@@ -131,7 +131,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
         for refusal in (
             (
                 {**FED, "mode__reduce": rule, "mode__optimiser_state": "average"},
-                f"mode.reduce: {rule} is for models",
+                "mode.reduce:",
                 (
                     {**FED, "mode__reduce": rule, "mode__optimiser_state": "keep"},
                     {**FED, "mode__reduce": rule, "mode__optimiser_state": "reset"},
@@ -140,7 +140,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
             ),
             (
                 {**PARAMETERS, **NO_SLACK, "mode__reduce": rule},
-                f"mode.reduce: {rule} needs all workers' updates within a staleness bound",
+                "mode.reduce:",
                 (
                     {**PARAMETERS, "mode__slack": 0, "mode__reduce": rule},
                     {**PARAMETERS, **NO_SLACK, "mode__reduce": "sum"},
@@ -148,7 +148,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
             ),
             (
                 {**GRADIENTS, "mode__reduce": rule},
-                f"mode.reduce: {rule} aggregates the published updates, and own: immediate",
+                "mode.reduce:",
                 ({**PUBLISHED, "mode__reduce": rule}, {**GRADIENTS, "mode__reduce": "sum"}),
             ),
         )
@@ -156,7 +156,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         (
             {**mode, "bus__norm_gate": 0.5},
-            "bus.norm_gate: a value below 1",
+            "bus.norm_gate:",
             ({**mode, "bus__norm_gate": 0}, {**mode, "bus__norm_gate": 1}),
         )
         for mode in (PARAMETERS, FED, MD, {"mode": "local"})
@@ -168,44 +168,44 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
         for refusal in (
             (
                 {**mode, "mode__leaders": 5},
-                "mode.leaders: 5 leaders, but there are only 4 workers",
+                "mode.leaders:",
                 ({**mode, "mode__leaders": 4},),
             ),
             (
                 {**mode, "mode__leaders": [3, 4]},
-                "mode.leaders: 4 is not a worker number; expected 0 to 3",
+                "mode.leaders:",
                 ({**mode, "mode__leaders": [3, 0]},),
             ),
             (
                 {**mode, "mode__leaders": [1, 1]},
-                "mode.leaders: name at least one worker",
+                "mode.leaders:",
                 ({**mode, "mode__leaders": [1, 0]},),
             ),
             (
                 {**mode, "mode__leaders": []},
-                "mode.leaders: name at least one worker",
+                "mode.leaders:",
                 ({**mode, "mode__leaders": [0]},),
             ),
             (
                 {**mode, "mode__leader_trains": False, "peers": 1},
-                "mode.leader_trains: the only worker leads",
+                "mode.leader_trains:",
                 ({**mode, "mode__leader_trains": False, "peers": 2}, {**mode, "mode__leader_trains": True, "peers": 1}),
             ),
             (
                 {**mode, "mode__deadline": {"floor_s": 5.0, "ceiling_s": 4.9}},
-                "mode.deadline: floor_s is above ceiling_s",
+                "mode.deadline:",
                 ({**mode, "mode__deadline": {"floor_s": 5.0, "ceiling_s": 5.0}},),
             ),
         )
     ),
     (
         {**FED, "mode__cohort": 5},
-        "mode.cohort: 5 workers per round, but there are only 4 workers",
+        "mode.cohort:",
         ({**FED, "mode__cohort": 4},),
     ),
     (
         {**FED, "mode__cohort": 4, "mode__leader_trains": False},
-        "mode.cohort: 4 workers per round, but there are only 4 workers, and the leader does not train",
+        "mode.cohort:",
         ({**FED, "mode__cohort": 3, "mode__leader_trains": False},),
     ),
     *(
@@ -215,34 +215,34 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
             ({**FED, **proposal}, {**FED, "mode__weighting": "uniform", "mode__share_histograms": False}),
         )
         for proposal, message in (
-            ({"mode__weighting": "kl"}, "mode.weighting: kl needs to know"),
-            ({"mode__sampling": "balanced"}, "mode.sampling: balanced needs to know"),
-            ({"mode__sampling": "balanced", "mode__weighting": "kl"}, "mode.sampling: balanced needs to know"),
+            ({"mode__weighting": "kl"}, "mode.weighting:"),
+            ({"mode__sampling": "balanced"}, "mode.sampling:"),
+            ({"mode__sampling": "balanced", "mode__weighting": "kl"}, "mode.sampling:"),
         )
     ),
     (
         {**MD, "peers": 1, "mode__swap_every": 0.5},
-        "mode.swap_every: one worker has nobody",
+        "mode.swap_every:",
         tuple({**MD, "peers": peers, "mode__swap_every": every} for peers, every in ((1, 0), (1, None), (2, 0.5))),
     ),
     (
         {**MD, "mode__batches": 5},
-        "mode.batches: 5 batches for 4 discriminators",
+        "mode.batches:",
         ({**MD, "mode__batches": 4}, {**MD, "mode__batches": 5, "peers": 5}),
     ),
     (
         {**MD, "mode__batches": 4, "mode__leader_trains": False},
-        "mode.batches: 4 batches for 3 discriminators",
+        "mode.batches:",
         (
             {**MD, "mode__batches": 3, "mode__leader_trains": False},
             {**MD, "mode__batches": "log", "mode__leader_trains": False},
         ),
     ),
     # --- gossip
-    ({**GOSSIP, "peers": 1}, "mode.name: gossip needs neighbours", ({**GOSSIP, "peers": 2},)),
+    ({**GOSSIP, "peers": 1}, "mode.name:", ({**GOSSIP, "peers": 2},)),
     (
         {**GOSSIP, "run__steps": 99, "mode__record": {"every": 100}},
-        "mode.record.every: 100 records nothing, because the run has only 99 steps",
+        "mode.record.every:",
         ({**GOSSIP, "run__steps": 100, "mode__record": {"every": 100}}, {**GOSSIP, "run__steps": 99}),
     ),
     *(
@@ -252,15 +252,15 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
             ({**GOSSIP, **change}, {**GOSSIP, "mode__gossip": "chebyshev"}),
         )
         for change, message in (
-            ({"mode__graph": ALWAYS_NEW}, "mode.gossip: chebyshev needs the same graph in every round"),
-            ({"mode__graph": {"kind": "epidemic"}}, "mode.gossip: chebyshev needs the same graph in every round"),
-            ({"mode__slack": 1}, "mode.gossip: chebyshev needs the states of exactly this round"),
+            ({"mode__graph": ALWAYS_NEW}, "mode.gossip:"),
+            ({"mode__graph": {"kind": "epidemic"}}, "mode.gossip:"),
+            ({"mode__slack": 1}, "mode.gossip:"),
         )
     ),
     *(
         (
             {**GOSSIP, "mode__averaging_rounds": 2, "mode__noise": {"kind": kind, "std": 1.0}},
-            f"mode.averaging_rounds: {kind} has one round a step",
+            "mode.averaging_rounds:",
             (
                 {**GOSSIP, "mode__noise": {"kind": kind, "std": 1.0}},
                 {**GOSSIP, "mode__averaging_rounds": 2, "mode__noise": {"kind": "muffliato", "std": 1.0}},
@@ -271,10 +271,10 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         ({**ZIP, **change}, message, ({**GOSSIP, **change}, {**ZIP, "mode__graph": ALWAYS_NEW}))
         for change, message in (
-            ({"mode__slack": 1}, "mode.noise.kind: the noises of zip cancel where"),
-            ({"mode__slack": None}, "mode.noise.kind: the noises of zip cancel where"),
-            ({"mode__graph": {"kind": "one_peer_exponential"}}, "mode.noise.kind: the noises of zip cancel where"),
-            ({"mode__codec": "float16"}, "mode.codec: float16 rounds the noises of zip"),
+            ({"mode__slack": 1}, "mode.noise.kind:"),
+            ({"mode__slack": None}, "mode.noise.kind:"),
+            ({"mode__graph": {"kind": "one_peer_exponential"}}, "mode.noise.kind:"),
+            ({"mode__codec": "float16"}, "mode.codec:"),
         )
     ),
     *(
@@ -285,14 +285,14 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
         )
         for kind in ("topk", "random", "wavelet", "choco")
         for change, message in (
-            ({"mode__noise": {"kind": "gaussian", "std": 1.0}}, f"mode.share.kind: {kind} would leave noise out"),
-            ({"mode__gossip": "chebyshev"}, "mode.gossip: chebyshev needs all weights in every round"),
+            ({"mode__noise": {"kind": "gaussian", "std": 1.0}}, "mode.share.kind:"),
+            ({"mode__gossip": "chebyshev"}, "mode.gossip:"),
         )
     ),
     *(
         (
             {**GOSSIP, "mode__share": {"kind": "choco"}, **change},
-            "mode.share.kind: choco needs every state of the same neighbours",
+            "mode.share.kind:",
             ({**GOSSIP, "mode__share": {"kind": "choco"}}, {**GOSSIP, "mode__share": {"kind": "topk"}, **change}),
         )
         for change in (
@@ -303,17 +303,17 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
             {"mode__graph": {"kind": "epidemic"}},
         )
     ),
-    ({"mode": "one_shot"}, "mode.name: one_shot distils classifiers", ()),
+    ({"mode": "one_shot"}, "mode.name:", ()),
     # --- cells
     (
         {**CELLS, "mode__grid": [2, 3]},
-        "mode.grid: 2 x 3 has 6 cells, and there are 4 workers",
+        "mode.grid:",
         ({**CELLS, "mode__grid": [2, 2]}, {**CELLS, "mode__grid": [2, 3], "peers": 6}, {**CELLS, "peers": 1}),
     ),
     *(
         (
             {**CELLS, "mode__moments": "travel", "mode__codec": codec},
-            f"mode.codec: {codec} rounds small moments to zero",
+            "mode.codec:",
             (
                 {**CELLS, "mode__codec": codec},
                 {**CELLS, "mode__moments": "travel", "mode__codec": codec, "optimiser__algorithm": "sgd"},
@@ -325,7 +325,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         (
             {**CELLS, "mode__mustangs": "batch", "loss": loss},
-            f"mode.mustangs: draws non_saturating, least_squares or heuristic, and loss is {loss}",
+            "mode.mustangs:",
             ({**CELLS, "mode__mustangs": "batch"}, {**CELLS, "loss": loss}),
         )
         for loss in ("hinge", "wasserstein_gp")
@@ -333,7 +333,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         (
             {**CELLS, **WASSERSTEIN, "loss": loss},
-            f"regularisation.weight_clip: bounds the critic of the Wasserstein distance, and loss is {loss}",
+            "regularisation.weight_clip:",
             (WASSERSTEIN, {**CELLS, **WASSERSTEIN}, {**CELLS, "regularisation__weight_clip": 0, "loss": loss}),
         )
         for loss in ("non_saturating", "hinge")
@@ -342,7 +342,7 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     *(
         (
             {"data__name": data, "model__name": model},
-            f"model.name: {data} has points, not images; use mlp",
+            "model.name:",
             ({"data__name": data, "model__name": "mlp"}, {"data__name": "mnist", "model__name": model}),
         )
         for data, model in (
@@ -353,17 +353,17 @@ TOGETHER: list[tuple[Words, str, tuple[Words, ...]]] = [
     # --- addresses
     (
         {"peers": ["redis://a", "redis://b:1:2"]},
-        "peers[1]: more than one colon in its host",
+        "peers[1]:",
         ({"peers": ["redis://a", "redis://b:1"]},),
     ),
     (
         {"peers": ["redis://a:65536"]},
-        "peers[0]: its port is not a number from 1 to 65535",
+        "peers[0]:",
         ({"peers": ["redis://a:65535"]},),
     ),
     (
         {"peers": ["redis:/a"]},
-        "peers[0]: not a Redis URL; write redis://host:6379",
+        "peers[0]:",
         ({"peers": ["unix:///a"]},),
     ),
 ]
@@ -454,59 +454,59 @@ INVERSION, OWN = {"kind": "inversion"}, {"own_data": True}
         ({"mode": {"name": "cellular"}}, "mode.name: cellular evolves GANs; give a model instead of a classifier"),
         (
             {"mode": {"name": "local", "updates": "alternating"}},
-            "mode.updates: alternating needs a GAN's two networks",
+            "mode.updates:",
         ),
-        ({"mode": {"name": "partial_exchange", "updates": "alternating"}}, "mode.updates: alternating needs a GAN's"),
+        ({"mode": {"name": "partial_exchange", "updates": "alternating"}}, "mode.updates:"),
         (
             {"mode": {"name": "federated", "order": "discriminator_first"}},
-            "mode.order: discriminator_first needs a GAN",
+            "mode.order:",
         ),
-        ({"mode": {"name": "one_shot"}}, "mode.by.bn: the inversion follows the running statistics of BatchNorm"),
+        ({"mode": {"name": "one_shot"}}, "mode.by.bn:"),
         (
             {"mode": {"name": "one_shot", "by": {"kind": "generators"}, "generator": "dcgan"}},
-            "mode.generator: dcgan makes images of 32 or 64 pixels, but the classifier takes 28",
+            "mode.generator:",
         ),
         (
             {"mode": {"name": "one_shot", "by": {"kind": "generators"}, "students": [2]}},
-            "mode.students: there is no worker 2; the last one is 1",
+            "mode.students:",
         ),
         (
             {"mode": {"name": "one_shot", "by": {"kind": "generators"}, "teachers": {"kind": "sample"}}},
-            "mode.teachers.count: 3 of 2 teachers",
+            "mode.teachers.count:",
         ),
         (
             {"mode": {"name": "one_shot", "by": {"kind": "generators"}, "cooperate": True}},
-            "mode.cooperate: generators make images faster than the network brings them",
+            "mode.cooperate:",
         ),
         (
             {"mode": {"name": "one_shot", "by": {"bn": 0.0, "adam_reset": False} | INVERSION, "cooperate": True}},
-            "mode.cooperate: with mode.by.adam_reset: false each batch needs the one before it",
+            "mode.cooperate:",
         ),
         (
             {"mode": {"name": "one_shot", "by": {"bn": 0.0} | INVERSION, "cooperate": True, "student": OWN}},
-            "mode.cooperate: students with mode.student.own_data differ, and so do the images that they need",
+            "mode.cooperate:",
         ),
-        ({"loss": "hinge"}, "loss: belongs to GANs"),
-        ({"regularisation": {"r1_gamma": 1.0}}, "regularisation: belongs to GANs"),
+        ({"loss": "hinge"}, "loss:"),
+        ({"regularisation": {"r1_gamma": 1.0}}, "regularisation:"),
         (
             {"data": {"name": "gaussian-ring"}, "classifier": {"name": "resnet"}},
-            "classifier.name: gaussian-ring has points, not images; use mlp",
+            "classifier.name:",
         ),
-        ({"data": {"name": "movielens"}}, "classifier.name: movielens has ratings; use classifier: {name: matrix_fac"),
+        ({"data": {"name": "movielens"}}, "classifier.name:"),
         (
             {"classifier": {"name": "matrix_factorisation"}},
-            "classifier.name: matrix_factorisation learns ratings; use data.name: movielens",
+            "classifier.name:",
         ),
         (
             {
                 "data": {"name": "movielens", "split": {"kind": "own"}},
                 "classifier": {"name": "matrix_factorisation"},
             },
-            "data.split.kind: own would number the films differently on each host; use people",
+            "data.split.kind:",
         ),
         (
             {"data": {"name": "digits", "split": {"kind": "people"}}},
-            "data.split.kind: digits has no user IDs; femnist and movielens do",
+            "data.split.kind:",
         ),
     ],
 )

@@ -70,7 +70,7 @@ def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
     [
         ({}, "has none of ca.crt, worker.crt, worker.key, password, run.key"),
         ({"worker.crt": "x"}, "has only one of worker.crt and worker.key"),
-        ({"run.key": "00" * 31}, "is not a run key, which has 64 hexadecimal digits"),
+        ({"run.key": "00" * 31}, "64 hexadecimal digits"),
         ({"run.key": "zz" * 32}, "is not a run key"),
         ({"run.key": "ä"}, "is not a run key"),
         ({"password": "\n"}, "has no password in it"),

@@ -138,7 +138,8 @@ class Cellular(ModeSettings, frozen=True, tag="cellular"):
         width, height = self.shape(experiment.workers)
         if width * height != experiment.workers:
             raise SettingsError(
-                f"mode.grid: {width} x {height} has {width * height} cells, and there are {experiment.workers} workers"
+                f"mode.grid: {width} x {height} has {width * height} cells, but there are {experiment.workers} "
+                "workers; change one of them"
             )
         if self.mustangs != "off" and experiment.loss != "non_saturating":
             raise SettingsError(

@@ -270,24 +270,28 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
         kind = self.noise.__struct_config__.tag
         if kind not in ("none", "muffliato") and self.averaging_rounds != 1:
             raise SettingsError(
-                f"mode.averaging_rounds: {kind} has one round a step; set it to 1, or use noise.kind: muffliato"
+                f"mode.averaging_rounds: {kind} allows one round per step; set it to 1, or use noise.kind: muffliato"
             )
         if kind != "zip":
             return
         if is_directed or self.slack != 0:
             raise SettingsError(
-                "mode.noise.kind: the noises of zip cancel where all neighbours take the states of the same round; set "
+                "mode.noise.kind: the noise of zip cancels only if all neighbours use the same round's states; set "
                 "mode.slack: 0, and choose a graph that is neither epidemic nor one_peer_exponential"
             )
         if self.codec != "raw":
-            raise SettingsError(f"mode.codec: {self.codec} rounds the noises of zip, which then do not cancel; use raw")
+            raise SettingsError(
+                f"mode.codec: {self.codec} rounds the noise of zip, which then does not cancel; use raw"
+            )
 
     def _check_share(self, is_dynamic: bool) -> None:
         kind = self.share.__struct_config__.tag
         if kind == "full":
             return
         if not isinstance(self.noise, NoNoise):
-            raise SettingsError(f"mode.share.kind: {kind} would leave noise out, and its guarantee; use full")
+            raise SettingsError(
+                f"mode.share.kind: {kind} would drop part of the noise, and void its guarantee; use full"
+            )
         if self.gossip == "chebyshev":
             raise SettingsError(f"mode.gossip: chebyshev needs all weights in every round, not {kind}; use plain")
         if isinstance(self.share, Wavelet) and not self.share.fractions:
@@ -295,5 +299,5 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
         if isinstance(self.share, Choco) and (is_dynamic or self.slack != 0 or self.dropout.rate):
             raise SettingsError(
                 "mode.share.kind: choco needs every state of the same neighbours; set mode.slack: 0 and no dropout, "
-                "and choose a graph that stays the same"
+                "and choose a static graph"
             )

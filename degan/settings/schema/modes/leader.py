@@ -28,7 +28,7 @@ def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, wor
         SettingsError: names the key.
     """
     if isinstance(leaders, int) and leaders > workers:
-        raise SettingsError(f"mode.leaders: {leaders} leaders, but there are only {workers} workers")
+        raise SettingsError(f"mode.leaders: {leaders} leaders, but there are only {workers} workers; lower it")
     if isinstance(leaders, list):
         strangers = [leader for leader in leaders if leader >= workers]
         if strangers:
@@ -38,4 +38,4 @@ def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, wor
     if not leader_trains and workers == 1:
         raise SettingsError("mode.leader_trains: the only worker leads, so nobody would train; use more workers")
     if deadline.floor_s > deadline.ceiling_s:
-        raise SettingsError("mode.deadline: floor_s is above ceiling_s")
+        raise SettingsError("mode.deadline: floor_s is above ceiling_s; lower it, or raise ceiling_s")

@@ -87,7 +87,7 @@ class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
             raise SettingsError("mode.swap_every: with own_classes each site keeps its discriminator; leave it out")
         if self.own_classes and self.reduce != "mean":
             raise SettingsError(
-                f"mode.reduce: {self.reduce} compares feedbacks, and with own_classes the sites judge different "
+                f"mode.reduce: {self.reduce} compares the sites' feedback, but with own_classes they score different "
                 "samples; set mode.reduce: mean"
             )
         judges = experiment.workers - (not self.leader_trains)

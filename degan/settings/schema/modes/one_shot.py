@@ -201,7 +201,7 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
         has_statistics = isinstance(network, Resnet) and network.norm == "batch"
         if isinstance(self.by, Inversion) and self.by.recipe.bn and not has_statistics:
             raise SettingsError(
-                "mode.by.bn: the inversion follows the running statistics of BatchNorm, and this classifier has none; "
+                "mode.by.bn: the inversion needs the running statistics of BatchNorm, and this classifier has none; "
                 "use classifier: {name: resnet, norm: batch}, mode.by.bn: 0, or mode.by: {kind: generators}"
             )
         if self.students != "all":
@@ -213,15 +213,21 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
                 )
         if self.cooperate:
             if not isinstance(self.by, Inversion):
-                raise SettingsError("mode.cooperate: generators make images faster than the network brings them")
+                raise SettingsError("mode.cooperate: generating images is faster than sending them; leave it out")
             if not self.by.adam_reset:
-                raise SettingsError("mode.cooperate: with mode.by.adam_reset: false each batch needs the one before it")
+                raise SettingsError(
+                    "mode.cooperate: with mode.by.adam_reset: false each batch depends on the previous one; "
+                    "leave one of them out"
+                )
             if self.student.own_data:
                 raise SettingsError(
-                    "mode.cooperate: students with mode.student.own_data differ, and so do the images that they need"
+                    "mode.cooperate: students with mode.student.own_data differ, and need different images; "
+                    "leave one of them out"
                 )
         if isinstance(self.teachers, Sample) and self.teachers.count > experiment.workers:
-            raise SettingsError(f"mode.teachers.count: {self.teachers.count} of {experiment.workers} teachers")
+            raise SettingsError(
+                f"mode.teachers.count: {self.teachers.count}, but there are only {experiment.workers} teachers"
+            )
         image_size = getattr(network, "image_size", 0)
         if self.has_generators and self.generator == "dcgan" and image_size not in (32, 64):
             raise SettingsError(

@@ -104,7 +104,8 @@ class PartialExchange(ModeSettings, frozen=True, tag="partial_exchange"):
     def _check_gradients(self) -> None:
         if self.codec.startswith("rank") and self.parts != 1:
             raise SettingsError(
-                f"mode.codec: {self.codec} writes whole layers, and {self.parts} parts cut them; set mode.parts: 1"
+                f"mode.codec: {self.codec} encodes whole layers, which {self.parts} parts would split; "
+                "set mode.parts: 1"
             )
         if self.slack is None and self.own == "delayed":
             raise SettingsError("mode.own: delayed needs a staleness bound; give mode.slack a number")
