@@ -57,7 +57,7 @@ class Block(NamedTuple):
     @property
     def file(self) -> str | None:
         named = re.match(r"# ([\w-]+\.(?:py|yaml|csv))\n", self.text)
-        return named[1] if named and self.language != "sh" else None
+        return named[1] if named and self.language not in ("sh", "diff") else None
 
     @property
     def is_elsewhere(self) -> bool:

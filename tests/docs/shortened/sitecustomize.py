@@ -36,7 +36,13 @@ def lowered(block, limits):
 
 def shorten_runs(module):
     build = module.build
-    module.build = lambda *words, **named: lowered(build(*words, **named), LIMITS)
+
+    def shortened(*words, **named):
+        settings = build(*words, **named)
+        # A script has its own loop and evaluation, and refuses these settings.
+        return settings if settings.is_script else lowered(settings, LIMITS)
+
+    module.build = shortened
 
 
 AFTER_IMPORT = {
