@@ -27,12 +27,10 @@ import torch
 from degan.data.base import Batch
 from degan.research.cellular.opponents import Rivals
 from degan.runtime.split_step import SplitStep
-from degan.runtime.stand_in import GanStandIn, StandIn
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.training import names
 from degan.training.flat import to_numpy
-from degan.training.gan_pair import GanPair
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Counters, Vectors
 
@@ -55,22 +53,15 @@ class Gan:
         ValueError: the run trains no GAN.
     """
 
-    _split: SplitStep | GanStandIn
-    _rivals: Rivals | GanStandIn
-
     def __init__(self, settings: Experiment, training: Training):
         if settings.model is None:
             raise ValueError(
                 "self.gan is for a GAN, and this run trains a classifier; give model instead of classifier"
             )
         learner = training.learner
-        if isinstance(learner, StandIn):
-            self._split = self._rivals = GanStandIn(learner)
-            self.latent = settings.model.latent
-        else:
-            assert isinstance(learner, GanPair), "the learner of a model is a pair"
-            self._split, self._rivals = learner.attach(SplitStep(learner)), learner.attach(Rivals(learner))
-            self.latent = learner.latent
+        self._split = learner.extend(SplitStep)
+        self._rivals = learner.extend(Rivals)
+        self.latent = learner.latent
         self._training, self._learner, self._guard = training, learner, training.guard
         self.classes, self.batch_size = learner.classes, settings.data.batch_size
         self.sizes = learner.sizes
@@ -181,8 +172,7 @@ class Gan:
             weights: their shares of the samples. With class statistics a class is drawn from those that hold it.
         """
         members = [self._vectors_of(names.AVERAGE, one) for one in generators]
-        if isinstance(self._learner, GanPair):
-            self._learner.mix(members, weights)
+        self._learner.mix(members, weights)
 
     # --- one network --------------------------------------------------------------------------
 

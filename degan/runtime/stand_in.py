@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -10,7 +11,7 @@ from torch import nn
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Counters, Learner, Section, Step, Vectors
+from degan.training.protocol import Counters, Learner, Part, Section, Step, Vectors
 
 # The value of everything that a stand-in gives. Zeros would make a ratio impossible.
 CONSTANT = np.float32(1e-3)
@@ -28,7 +29,7 @@ class StandIn(Learner):
         self.sample_shape, self.local_networks = learner.sample_shape, learner.local_networks
         self._statistics, self._sections = learner.statistics().size, learner.sections
         self._constants = np.full(learner.size, CONSTANT)
-        self.classes = learner.classes
+        self.classes, self.latent = learner.classes, learner.latent
         self._batch = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
         self.samples, self._layers, self._rate = learner.samples, learner.layers, learner.rate
@@ -46,6 +47,12 @@ class StandIn(Learner):
     @property
     def rate(self) -> float:
         return self._rate
+
+    def extend(self, build: Callable[[Any], Part]) -> Part:
+        return cast(Part, GanStandIn(self))
+
+    def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
+        pass
 
     def repeat(self) -> None:
         self.drawn += 1

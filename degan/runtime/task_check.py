@@ -15,22 +15,22 @@ from degan.settings.schema.modes import InRounds
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training import loss_trial
-from degan.training.protocol import Learner, Step
-from degan.training.task_learner import TaskLearner
+from degan.training.learner import GradientLearner
+from degan.training.protocol import Step
 
 # The guard skips a bad batch; a loss that is not finite on so many in a row never trains.
 BATCHES = 3
 
 
-def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
+def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
     """Try the user's functions, if there are any. The learner and the shard are afterwards as before.
 
     Raises:
         UsageError: one of them cannot be used, or not in this mode.
     """
-    if learner.sample_shape and user_code.optional("collate_fn") is not None and isinstance(learner, TaskLearner):
+    if learner.sample_shape and user_code.optional("collate_fn") is not None and learner.settings.model is None:
         raise UsageError("your collate_fn needs your own dataset, network and loss; add these, or leave it out")
-    if not isinstance(learner, TaskLearner) or not any(learner.custom):
+    if not any(learner.custom):
         return
     _check_mode(learner)
     bring_back = learner.put_aside()
@@ -47,7 +47,7 @@ def check_task(learner: Learner, shard: Shard, evaluator: Evaluator | TaskEvalua
         bring_back()
 
 
-def _check_loss(learner: TaskLearner, shard: Shard) -> None:
+def _check_loss(learner: GradientLearner, shard: Shard) -> None:
     reached: list[torch.Tensor] = []
     parameters = [one for module in learner.modules.values() for one in module.parameters() if one.requires_grad]
     hooks = [one.register_post_accumulate_grad_hook(reached.append) for one in parameters]
@@ -71,7 +71,7 @@ def _check_loss(learner: TaskLearner, shard: Shard) -> None:
         raise user_code.refusal("loss", learner.custom.loss, why)
 
 
-def _next_gradient(learner: TaskLearner, shard: Shard) -> Step:
+def _next_gradient(learner: GradientLearner, shard: Shard) -> Step:
     """The step of the next batch that the user's code does not skip. Raises UsageError: it skips a whole epoch."""
     for _ in range(shard.batches_per_epoch + 1):
         step = learner.gradients((0, learner.size), shard.next_batch())
@@ -80,7 +80,7 @@ def _next_gradient(learner: TaskLearner, shard: Shard) -> Step:
     raise user_code.refusal("loss", learner.custom.loss, "returns nothing for every batch; return the loss")
 
 
-def _check_mode(learner: TaskLearner) -> None:
+def _check_mode(learner: GradientLearner) -> None:
     mode, optimiser = learner.settings.mode, learner.custom_optimiser
     if optimiser is not None and optimiser.needs_closure and isinstance(mode, PartialExchange):
         raise SettingsError(

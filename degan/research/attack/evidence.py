@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -32,11 +32,8 @@ from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.recordings import recordings
 from degan.training import build
-from degan.training.gan_pair import GanPair
 from degan.training.learner import GradientLearner
-from degan.training.protocol import Learner
 from degan.training.task import has_classes, loss_of, on_device
-from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import spawn_seed
 
 # Of one worker, and as many held-out ones.
@@ -192,7 +189,7 @@ class Evidence:
             self._trials[round] = [self.fits(sender, vectors) for sender, vectors in self.seen(round).items()]
         return self._trials[round]
 
-    def loaded(self, seen: Seen) -> Learner:
+    def loaded(self, seen: Seen) -> GradientLearner:
         """A learner with the weights of a vector; the next call changes them."""
         self._learner.load_parameters((0, self._learner.size), seen.weights)
         if seen.statistics is not None:
@@ -206,7 +203,7 @@ def kinds_of(part: Source) -> np.ndarray:
 
 
 @torch.no_grad()
-def fit_of(learner: Learner, samples: Sequence[Some]) -> np.ndarray:
+def fit_of(learner: GradientLearner, samples: Sequence[Some]) -> np.ndarray:
     """How well a learner fits samples, float32 (k,); not finite where the learner has diverged.
 
     Of a classifier this is log(p / (1 - p)) for the probability p of the right class. It orders the samples as their
@@ -216,25 +213,24 @@ def fit_of(learner: Learner, samples: Sequence[Some]) -> np.ndarray:
     Source: Yeom et al., CSF 2018 (the loss); Carlini et al., S&P 2022 (its scale); Hayes et al., "LOGAN", PoPETs 2019.
     """
     found = []
-    if (
-        isinstance(learner, TaskLearner)
-        and not has_classes(learner.settings, learner.sample_shape)
-        and learner.custom.loss
-    ):
+    is_gan = learner.settings.model is not None
+    if learner.custom.loss and not has_classes(learner.settings, learner.sample_shape):
         return learner.measure(lambda network: _negative_losses(learner, network, samples))
-    with evaluating(learner.modules["discriminator" if isinstance(learner, GanPair) else "classifier"]) as network:
+    with evaluating(learner.modules["discriminator" if is_gan else "classifier"]) as network:
         for part, indices in samples:
             for start in range(0, len(indices), _BATCH):
                 batch = part.batch(indices[start : start + _BATCH])
                 outputs = network(batch.samples)
-                if isinstance(learner, TaskLearner) and learner.settings.data.name == "movielens":
+                if is_gan:
+                    found.append(outputs.flatten())
+                elif learner.settings.data.name == "movielens":
                     found.append(-((outputs - stars(batch.labels)) ** 2))
                 else:
-                    found.append(outputs.flatten() if isinstance(learner, GanPair) else confidence(outputs, batch))
+                    found.append(confidence(outputs, batch))
     return torch.cat(found).numpy()
 
 
-def _negative_losses(learner: TaskLearner, network: torch.nn.Module, samples: Sequence[Some]) -> np.ndarray:
+def _negative_losses(learner: GradientLearner, network: Callable[..., Any], samples: Sequence[Some]) -> np.ndarray:
     """Of each sample alone, by the user's loss."""
     assert learner.custom.loss is not None, "the caller has seen one"
     loss, is_raw = loss_of(learner.settings, learner.custom.loss), not learner.sample_shape

@@ -19,7 +19,7 @@ from degan.research.attack.evidence import Evidence, fit_of
 from degan.research.attack.measures import membership
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.attacks import Finding
-from degan.training.protocol import Learner
+from degan.training.learner import GradientLearner
 
 SHADOWS, EPOCHS = 8, 30
 
@@ -45,7 +45,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
         yield from membership(trials, "lira", case, evidence.step_of(round), evidence.random("lira", round))
 
 
-def shadow(evidence: Evidence, held_out: np.ndarray, number: int) -> Learner:
+def shadow(evidence: Evidence, held_out: np.ndarray, number: int) -> GradientLearner:
     """A network like that of the run, trained on some of the held-out samples."""
     learner, size = evidence.new_learner(), min(evidence.settings.data.batch_size, len(held_out))
     shard = Shard(evidence.test, held_out, evidence.seed, number, size)

@@ -46,7 +46,7 @@ class Mixer:
     def __init__(self, pair: GanPair, cell: int, evaluator: Evaluator, weights: Mapping[Place, float]):
         self._pair, self._cell, self._evaluator = pair, cell, evaluator
         self._seed, self._wanted = pair.settings.seed, pair.settings.mode_as(Cellular).mixture
-        self._rivals = pair.attach(Rivals(pair))
+        self._rivals = pair.extend(Rivals)
         self.weights = dict(weights)
         self.score: float | None = None
         # By the checksums of a generator's vectors.

@@ -30,7 +30,6 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.artifacts.mixture import write_best
 from degan.storage.runs.recordings import Recorder
 from degan.training import names
-from degan.training.gan_pair import GanPair
 from degan.training.protocol import Learner
 from degan.utils.cache import locked
 from peers.bus.door import Bus
@@ -126,8 +125,8 @@ class CellsRunner(GraphRunner):
         self._bench.show()
         if isinstance(self._evaluator, Evaluator) and self._mode.mixture.when != "never":
             weights = {(int(cell), int(place)): weight for cell, place, weight in values.get("mixture", [])}
-            assert isinstance(self.context.learner, GanPair), "a cell breeds GANs"
-            self._mixer = Mixer(self.context.learner, self._cell, self._evaluator, weights)
+            evaluator = self._evaluator
+            self._mixer = self.context.learner.extend(lambda pair: Mixer(pair, self._cell, evaluator, weights))
 
     # --- a generation -------------------------------------------------------------------------
 

@@ -18,7 +18,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
-from degan.training.gan_pair import GanPair
 from degan.training.protocol import Learner
 from peers.bus.door import Bus
 from peers.errors import MessageError
@@ -38,7 +37,6 @@ def rebuild(
     # The fingerprint covers the class names and the code, so one site with others cannot exclude the rest.
     fingerprint, form = statistics.mode((one.fingerprint, one.form) for one in left.values())
     learner = build(form)
-    assert isinstance(learner, GanPair), "the settings refuse a mixture of classifiers"
 
     members: dict[str, tuple[Vectors, float]] = {}
     for seat, one in left.items():

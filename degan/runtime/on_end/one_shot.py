@@ -28,7 +28,6 @@ from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import names
 from degan.training.names import AVERAGE
 from degan.training.protocol import Learner
-from degan.training.task_learner import TaskLearner
 from degan.utils.command_names import resume_option
 from peers.bus.door import Bus
 
@@ -51,7 +50,7 @@ class Distillation:
     def _stages(self) -> Stages:
         worker, settings = self._context, self._context.settings
         mode, learner, evaluator = settings.mode_as(OneShot), worker.learner, worker.evaluator
-        assert isinstance(learner, TaskLearner) and isinstance(evaluator, TaskEvaluator), "a teacher is a classifier"
+        assert isinstance(evaluator, TaskEvaluator), "a teacher is a classifier"
         assert worker.home is not None, "a worker has a folder"
         others = None
         if mode.cooperate and self._bus is not None:

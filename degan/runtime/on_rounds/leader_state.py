@@ -4,7 +4,7 @@ Each announcement has the state of the whole run: term, cohort, deadline, void r
 Every worker keeps it, so any worker that may lead can continue in the leader's place.
 
     a follower   `follow`, `adopt` -> `note_start`
-    a leader     `claim` -> `announce` -> `note_asked` -> `note_gathered` or `withdraw`
+    a leader     `claim` -> `announce` -> `note_asked` -> `note_gathered`, `note_discarded` or `withdraw`
 
 Other objects read the attributes, and change them only through these methods. The shared vectors and their version
 belong to `degan.runtime.on_rounds.shared_vectors`.
@@ -56,6 +56,8 @@ class LeaderState:
         self.joined_at: int | None = None
         self.paused_s = 0.0
         self._wants_stop = False
+        # Whether this worker has discarded its newest round, and nobody has led since.
+        self._has_discarded = False
         # The workers whose newest answer was left out, until they are told.
         self._left_out: list[int] = []
 
@@ -87,6 +89,7 @@ class LeaderState:
     def follow(self, sender: int, received: Received) -> None:
         """Another worker leads this round."""
         self.leader, self.own_term, self.answered = sender, term_of(received), None
+        self._has_discarded = False
 
     def adopt(self, fields: Mapping[str, Any]) -> None:
         """Take over the fields of any announcement; the inverse of `announce`."""
@@ -121,6 +124,9 @@ class LeaderState:
         """This worker leads from here on; returns whether that begins a term."""
         before = self.term
         self.leader, self.own_term = self._me, self._leadership.claim(self._me)
+        if self._has_discarded and self.term == before:
+            self.void_rounds += 1
+        self._has_discarded = False
         return self.term != before
 
     def announce(self, step: int, term: int, is_asked_to_stop: bool) -> dict[str, Any]:
@@ -147,6 +153,15 @@ class LeaderState:
         """This worker's round is over: so many answers can be used, and those of these workers cannot."""
         self.answered, self._left_out = answered, [worker for worker in left_out if worker != self._me]
         self.void_rounds += is_void
+
+    def note_discarded(self) -> None:
+        """This worker has lost the lead during its round.
+
+        The other side of a partition may complete the round, so it counts as void only when this worker leads again in
+        the same term.
+        """
+        self.answered = None
+        self._has_discarded = True
 
     def withdraw(self) -> None:
         """Take a round back. It is led again in the next term, in which no earlier announcement or answer counts."""

@@ -38,6 +38,18 @@ def test_a_withdrawn_round_is_led_again_in_the_next_term():
     assert not state.claim() and state.own_term == 2
 
 
+@pytest.mark.parametrize(("has_followed", "void"), [(False, 1), (True, 0)])
+def test_a_discarded_round_is_void_unless_another_worker_has_led_since(has_followed, void):
+    state = state_of(0)
+    state.claim()
+    state.note_discarded()
+    if has_followed:
+        state.follow(1, Received("round_start", 1, "", 3, fields={"term": 2}))
+    for _ in range(2):
+        state.claim()
+        assert state.announce(4, state.term, is_asked_to_stop=False)["void"] == void
+
+
 def test_a_checkpoint_restores_the_void_rounds_and_the_term():
     first, second = state_of(0), state_of(0)
     first.note_gathered(0, [], is_void=True)

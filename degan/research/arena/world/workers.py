@@ -29,7 +29,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.device import pick_device
 from degan.training.schedule import share
-from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_aside, seed_libraries, spawn_seed
 
 # By the reasons that the update filter and the rounds count, what has happened to a message.
@@ -189,7 +188,7 @@ class World:
             self._custom.renew()
             self.learner.reset_optimisers()
             self.learner.seed_worker(worker.number)
-            if isinstance(self.learner, TaskLearner) and self.learner.summed is not None:
+            if self.learner.summed is not None:
                 raise UsageError(
                     f"the arena does not add up {self.learner.summed.what}; use degan local for this model"
                 )
