@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
 from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import DesertedError, Link
+from degan.runtime.on_rounds.reminders import Reminders
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import term_of
@@ -77,16 +79,20 @@ class Announcements:
             is_off: ends the wait without an announcement.
         """
         found: list[Announced] = []
+        unanswered: list[Received] = []
+        first_s = self._link.settings.bus.lease_s if self._link.has_reminders else math.inf
+        reminders = Reminders(self._me, first_s, self._rounds.session.send)
 
         def look() -> bool:
             newest = self._rounds.newest()
             announced = wanted(newest)
             found[:] = [announced] if announced else []
+            unanswered[:] = [newest[1]] if newest and not found and reminders.is_due(newest[1]) else []
             if not found:
                 self._check_line(newest)
             if is_off is not None and is_off():
                 return True
-            return bool(found) or self._rounds.leader() == self._me or self._shared.is_wanted()
+            return bool(found or unanswered) or self._rounds.leader() == self._me or self._shared.is_wanted()
 
         def describe() -> str:
             leader = self._rounds.leader()
@@ -97,7 +103,9 @@ class Announcements:
             return f"a leader: none of {listed} is alive" + (f", or has {least} peers" if least else "")
 
         self._rounds.roster.until(look, describe)
-        while self._shared.give():
+        while self._shared.give() or unanswered:
+            for announcement in unanswered:
+                reminders.send(announcement)
             self._rounds.roster.until(look, describe)
         return found[0] if found else None
 

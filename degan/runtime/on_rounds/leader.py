@@ -16,11 +16,12 @@ from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import DesertedError, Link
 from degan.runtime.on_rounds.member import Member
 from degan.runtime.on_rounds.peer_fields import mean_losses
+from degan.runtime.on_rounds.reminders import DECLINE
 from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.settings.script import holds_rounds_open
-from peers.rounds.rounds import Awaited
+from peers.rounds.rounds import Awaited, term_of
 from peers.types import Received
 
 # How many times as long as the leader a member may take to evaluate.
@@ -146,14 +147,23 @@ class Leader:
         answered = self._rounds.gather(awaited, aggregator.add)
         while (returned := self._await_return(awaited, answered)) is not None:
             answered |= self._rounds.gather(returned, aggregator.add)
+        for worker in self._declined(awaited, answered):
+            self._log(f"warning: round {round.step}: worker {worker} has moved on, and no answer of it has arrived")
         self._rounds.close_round(awaited.kind, awaited.round, answered.values())
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
         return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)
 
+    def _declined(self, awaited: Awaited, answered: Collection[int]) -> list[int]:
+        """The members without an answer that have said that none will come."""
+        absent = [worker for worker in awaited.senders if worker not in answered]
+        messages = [self._rounds.messages.get(DECLINE, worker, awaited.round) for worker in absent]
+        return [one.sender for one in messages if one is not None and term_of(one) == self._state.term]
+
     def _await_return(self, awaited: Awaited, answered: Collection[int]) -> Awaited | None:
         """The answers that may still come, once `bus.min_peers` are back; None where the round needs no more."""
         settings, roster, step = self._link.settings, self._rounds.roster, awaited.round
-        missing = [worker for worker in awaited.senders if worker not in answered]
+        settled = {*answered, *self._declined(awaited, answered)}
+        missing = [worker for worker in awaited.senders if worker not in settled]
         if not holds_rounds_open(settings) or not missing or len(answered) >= settings.bus.min_peers:
             return None
 
@@ -223,17 +233,24 @@ class Leader:
         # Peers that are all silent may be dead, which only their leases tell.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
         others = [worker for worker in cohort if worker != self._me]
-        return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s)
+        return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)
+
+    def _discard(self, step: int) -> None:
+        """Drop the round of a worker that no longer leads."""
+        peers, needed = len(self._rounds.roster.reached(0)), self._link.settings.bus.min_peers
+        if peers >= needed:
+            why = f"worker {self._rounds.leader()} has taken over the lead; this worker's round is discarded"
+        else:
+            why = f"only {peers} of {needed} peers are here (bus.min_peers); it is void unless another worker leads it"
+        self._log(f"round {step}: {why}")
+        self._state.note_discarded()
 
     def _conclude(self, step: int, gathered: Gathered) -> bool:
-        """Merge the answers of a round, or count it as void; False if another worker leads by now."""
+        """Merge the answers of a round, or count it as void; False if this worker no longer leads."""
         aggregator = gathered.aggregator
         has_result = aggregator.close()
         if self._is_deposed():
-            self._log(
-                f"round {step}: worker {self._rounds.leader()} has taken over the lead; this worker's round "
-                "is discarded"
-            )
+            self._discard(step)
             return False
         if gathered.is_unheard and self._is_deserted():
             self._withdraw(step)

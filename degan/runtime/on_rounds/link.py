@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from degan.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import InRounds, in_rounds
+from degan.settings.script import LONGEST_PASS_S
+from degan.storage.runs import outgoing
 from peers.errors import LeaseExpiredError
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import Rounds
@@ -54,6 +56,15 @@ class Link:
     @property
     def mode(self) -> InRounds:
         return in_rounds(self.settings.mode)
+
+    @property
+    def has_deadline(self) -> bool:
+        return self.mode.deadline.floor_s < LONGEST_PASS_S
+
+    @property
+    def has_reminders(self) -> bool:
+        """Whether members send those of `degan.runtime.on_rounds.reminders`."""
+        return not self.has_deadline and outgoing.is_sent(self.settings, "decline")
 
     def check_unfinished(self) -> None:
         """Before this worker leads: raise LeaseExpiredError if a peer has finished, whose model is the run's."""

@@ -16,7 +16,6 @@ from degan.runtime.on_rounds.peer_fields import answer_extras
 from degan.runtime.on_rounds.recovery import MISSED
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
-from degan.settings.script import LONGEST_PASS_S
 from degan.storage.runs import outgoing
 from degan.training import scaling
 from peers.chaos.attacks import Attack
@@ -59,7 +58,7 @@ class Member:
             elif self._shared.stands_by(step) and not self._shared.is_apart:
                 self._shared.read(received)
         except MISSED as error:
-            if self._link.mode.deadline.floor_s >= LONGEST_PASS_S:
+            if not self._link.has_deadline:
                 # Without a deadline the leader waits for as long as this incarnation lives.
                 raise LeaseExpiredError(f"round {step}: {error}") from None
             self._log(f"round {step}: {error}; not taking part in it")

@@ -64,12 +64,13 @@ from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.member import Member
 from degan.runtime.on_rounds.recovery import MISSED, WANT, join
+from degan.runtime.on_rounds.reminders import DECLINE
 from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, rehearse
 from degan.runtime.secure_sum import sites
-from degan.runtime.secure_sum.aggregator import DECLINE, SEED
+from degan.runtime.secure_sum.aggregator import SEED
 from degan.runtime.secure_sum.before_training import MaskedSumOverSites
 from degan.runtime.secure_sum.leader import SecureLeader
 from degan.runtime.secure_sum.member import ATTEMPT, SecureMember
@@ -170,7 +171,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         )
         kinds, states = kinds_of(settings, learner, found), states_of(settings, learner, found)
         is_secure = settings.privacy.has_secure_sum
-        maps = frozenset({"stop", WANT, swaps.WANT, *((ATTEMPT, SEED, DECLINE) if is_secure else ())})
+        maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
         rounds = Rounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
 

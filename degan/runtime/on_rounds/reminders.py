@@ -1,0 +1,44 @@
+"""How a round without a deadline ends although a live member's answer is missing.
+
+The answer may have been refused on arrival, or the member may be past a round that a new leader repeats. In both cases
+the member waits for the next announcement while the leader waits for it. So a member that has waited for a lease sends
+`decline`: no further answer comes from it in this round. The message follows the answer on the same stream, so it never
+overtakes one that is still in transit. It is repeated with doubling pauses, in case it is lost too.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from peers.rounds.rounds import term_of
+from peers.types import Received
+
+DECLINE = "decline"
+
+
+class Reminders:
+    """The reminders of one wait for an announcement.
+
+    Args:
+        me: this worker's number.
+        first_s: the time until the first one; infinite for none.
+        send: as `peers.session.session.Session.send`.
+        now: seconds, monotonic.
+    """
+
+    def __init__(self, me: int, first_s: float, send: Callable[..., None], now: Callable[[], float] = time.monotonic):
+        self._me, self._pause_s, self._send, self._now = me, first_s, send, now
+        self._due_s = now() + first_s
+
+    def is_due(self, newest: Received | None) -> bool:
+        """Whether to remind the sender of the newest announcement, which this worker is not going to answer."""
+        if newest is None or newest.kind != "round_start" or self._now() < self._due_s:
+            return False
+        cohort = newest.fields.get("cohort")
+        return isinstance(cohort, list) and self._me in cohort
+
+    def send(self, announcement: Received) -> None:
+        self._send(announcement.sender, DECLINE, announcement.round, {"term": term_of(announcement)})
+        self._pause_s *= 2
+        self._due_s = self._now() + self._pause_s
