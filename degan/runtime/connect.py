@@ -100,7 +100,7 @@ def open_bus(
 
 
 def open_briefly(settings: Experiment, worker: int, home: Path | None = None) -> Bus:
-    """A bus to the relay of a study for a few commands outside of the training; it follows nobody.
+    """A bus to this worker's own Redis for a few commands outside of the training; it follows nobody.
 
     Raises:
         UsageError, peers.errors.UnreachableError: as `open_bus`.
@@ -178,6 +178,12 @@ def begin_with(settings: Experiment) -> int | None:
     if settings.bus.begin_with is None and settings.bus.on_isolation == "wait":
         return settings.workers
     return settings.bus.begin_with
+
+
+def skips_failed_workers(settings: Experiment) -> bool:
+    """Whether a run begins at once without a worker that has failed. In a study its operator may fix it in time."""
+    may_begin_without = (begin_with(settings) or settings.workers) < settings.workers
+    return settings.is_script and may_begin_without and settings.security.study is None
 
 
 def norm_gate(settings: Experiment) -> float:

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from degan.runtime.connect import fingerprint, places
+from degan.runtime.connect import fingerprint, places, skips_failed_workers
 from degan.runtime.context import Context
 from degan.runtime.final_model import Watch
 from degan.runtime.first_weights import FirstWeights
@@ -103,6 +103,7 @@ class Meeting(Generic[Pattern]):
             peers=near,
             watch=Watch(bus, settings) if is_awaited or settings.security.study else tuple,
             changed=changed_at_site(settings),
+            absent=bus.with_notice if skips_failed_workers(settings) else tuple,
         )
 
     @property

@@ -25,8 +25,10 @@ from degan.metrics.scores import Scores
 from degan.training.kept_state import KeptState
 from degan.training.script_tensors import ScriptTensors, networks_of, sums_of
 from degan.worker.script import environment, ranks, site
+from degan.worker.script.accountants import Accountants
 from degan.worker.script.evidence import Evidence
 from degan.worker.script.place import Call
+from degan.worker.script.samplers import reseed_samplers
 from degan.worker.script.site import Site, StopScript
 from degan.worker.script.turns import Finished, Train, Trained
 
@@ -146,6 +148,7 @@ class WorkerRounds(Rounds):
         self._changing = sorted(self._tensors.now().keys() - set(self._tensors.frozen))
         device = next(one.device for one in self._tensors.now().values() if one.requires_grad)
         self._kept = KeptState(keep, device)
+        self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
         self._sums: list[int] = []
         # How many passes have changed nothing since the start; None once one has.
         self._idle_passes: int | None = 0
@@ -167,9 +170,13 @@ class WorkerRounds(Rounds):
             self._ranks.share(self._tensors.now(), self._changing)
             if restored:
                 self._kept.load(self._ranks.own_of(restored))
-            if self._is_secure and (restored or not has_trained):
-                # With a known order of batches a resume would repeat an update, in a sum with other sites.
-                self._kept.reseed(self._ranks.tell(secrets.randbits(63)))
+            if restored or not has_trained:
+                self._accountants.load(self._ranks.tell(self._accountants.read()))
+                if self._is_secure:
+                    # With a known order of batches a resume would repeat an update, in a sum with other sites.
+                    secret = self._ranks.tell(secrets.randbits(63))
+                    self._kept.reseed(secret)
+                    reseed_samplers(secret)
         except UsageError as error:
             self._has_left = True
             _refuse(self._call.refusal(error))
@@ -185,6 +192,7 @@ class WorkerRounds(Rounds):
         else:
             site.learner.pull()
             self._check_trained(site)
+            self._accountants.save()
             site.kept, figures, self._figures = kept, self._figures, {}
             message = site.answer(Trained(figures))
         if not isinstance(message, Train | Finished):

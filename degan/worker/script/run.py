@@ -15,14 +15,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
+from degan.runtime import connect
 from degan.runtime.driver import is_authors
 from degan.settings import Experiment
+from degan.settings.script import LONGEST_PASS_S
 from degan.utils.import_names import importing_from
 from degan.worker.incarnation import Incarnation
 from degan.worker.script import environment, rounds, site
 from degan.worker.script.place import at_line
 from degan.worker.script.site import Site, StopScript
 from degan.worker.script.starting import Starting
+from peers.errors import PeersError
 
 # How long the other ranks may run on after rank 0.
 RANKS_END_S = 60.0
@@ -47,11 +50,15 @@ def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
 
 def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False) -> int:
     """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
+    # The script may change the working directory.
+    first = dataclasses.replace(first, out=first.out.absolute())
+    here = Site(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
+    with contextlib.nullcontext() if is_dry else _announcing_failure(here):
+        return _run(here, first, command, starting)
+
+
+def _run(here: Site, first: Incarnation, command: Sequence[str], starting: Starting) -> int:
     settings, script = first.settings, command[0]
-    # The script may change the folder.
-    here = Site(
-        dataclasses.replace(first, out=first.out.absolute()), [os.path.abspath(script), *command[1:]], starting, is_dry
-    )
     os.environ.update(environment.of_site(settings, first.worker))
     # A process that the script starts must find the modules beside it, as without a launcher.
     os.environ.pop("PYTHONSAFEPATH", None)
@@ -75,6 +82,31 @@ def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: 
                 "for epoch in degan.rounds(model, samples=len(data), rounds=N)"
             )
         return here.exit(error)
+
+
+@contextlib.contextmanager
+def _announcing_failure(here: Site) -> Iterator[None]:
+    """A context in which an error before the loop tells the other workers not to wait for this one."""
+    try:
+        yield
+    except UsageError:
+        if not here.has_started:
+            _announce_failure(here)
+        raise
+
+
+def _announce_failure(here: Site) -> None:
+    if not connect.skips_failed_workers(here.settings):
+        return
+    # A launcher's Redis ends with the run. On any other, a lasting notice would mislead the next attempt.
+    is_launched = here.console.is_launched or environment.LAUNCHED in os.environ
+    seconds = int(LONGEST_PASS_S) if is_launched else None
+    with (
+        contextlib.suppress(PeersError, UsageError),
+        contextlib.closing(connect.open_briefly(here.settings, here.worker, here.home)) as bus,
+    ):
+        # Without the error's text, which may quote the data.
+        bus.leave_notice("its script has failed before degan.rounds; see its log", seconds)
 
 
 def _execute(command: Sequence[str]) -> BaseException | None:
@@ -151,4 +183,5 @@ def _watch(here: Site, children: Sequence[subprocess.Popen[bytes]], is_over: thr
             # Rank 0 mostly has the same error a moment later, and explains it.
             if child.poll() and not is_over.wait(SAME_ERROR_S):
                 here.console.error(f"rank {rank} of the script has failed before its loop; see its lines above")
+                _announce_failure(here)
                 os._exit(2)

@@ -92,8 +92,13 @@ class Site:
         self._at_call = at_call
         self.learner = ScriptLearner(tensors, samples, self._take_pass, is_alone=self.settings.workers == 1)
         user_code.give_classes(vars(sys.modules["__main__"]))
-        if self.settings.workers > 1 and any(one.dtype in ("float64", "complex128") for one in tensors.layout.trained):
-            self.console.log("the weights are float64 and travel as float32, so each round rounds them to that")
+        shared = (*tensors.layout.trained, *tensors.layout.statistics)
+        wide = [one for one in shared if one.dtype in ("float64", "complex128")]
+        if wide and self.settings.workers > 1:
+            self.console.warn(
+                f"warning: {wide[0].names[0]} is {wide[0].dtype}, but shared tensors travel as float32, so each round "
+                "rounds them to about 7 digits; name those that need more in keep_local"
+            )
 
     @property
     def has_started(self) -> bool:

@@ -152,9 +152,9 @@ def test_a_script_that_ends_early_leaves_and_the_other_one_finishes(sites, mista
         ("model[0].bias.data += 1", "model (digest of the frozen parameters)"),
     ],
 )
-def test_the_others_begin_without_a_script_that_does_not_fit(sites, line, said):
-    frozen = "model[0].bias.requires_grad_(False).data.zero_()"
-    run = sites(3, "bus.begin_with=2", "connect_timeout_s=2", before=f"{frozen}\nif W == 1: {line}")
+def test_the_others_begin_at_once_without_a_script_that_does_not_fit(sites, line, said):
+    frozen = "model[0].bias.requires_grad_(False).data.zero_(); os.environ['DEGAN_LAUNCHED'] = '1'"
+    run = sites(3, "bus.begin_with=2", "connect_timeout_s=3600", before=f"{frozen}\nif W == 1: {line}")
     assert run.train() == [0, 2, 0]
 
     last = run.started[1].text.splitlines()[-1]

@@ -1,0 +1,79 @@
+"""The privacy accountants among a script's `keep`, which a resume must not roll back.
+
+A resume repeats the passes after the checkpoint, but their updates have left the site and count towards epsilon. So the
+accountants are saved before each update is sent, and that state overrides the checkpoint's. Rank 0 counts for all.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import safetensors
+import safetensors.torch
+
+from degan.errors import UsageError
+from degan.training import state_tree
+from degan.utils.atomic import restore_earlier, whole_folder
+
+FOLDER, FILE = "accountants", "state.safetensors"
+
+
+def is_accountant(one: object) -> bool:
+    """Whether an object is an accountant of Opacus, or has `is_accountant = True`."""
+    of_opacus = getattr(sys.modules.get("opacus.accountants.accountant"), "IAccountant", ())
+    return isinstance(one, of_opacus) or getattr(one, "is_accountant", False) is True
+
+
+class Accountants:
+    """The accountants of one process.
+
+    Args:
+        kept: the objects of `keep`.
+        home: the worker's folder; None at other ranks than 0.
+    """
+
+    def __init__(self, kept: Iterable[Any], home: Path | None):
+        self._accountants = [one for one in kept if is_accountant(one)]
+        self._folder = home / FOLDER if home is not None and self._accountants else None
+
+    def save(self) -> None:
+        """Write their state durably. Raises UsageError: it cannot be written."""
+        if self._folder is None:
+            return
+        data = safetensors.torch.save(state_tree.flatten([one.state_dict() for one in self._accountants]))
+        try:
+            with whole_folder(self._folder, may_replace=True, is_durable=True) as folder:
+                (folder / FILE).write_bytes(data)
+        except OSError as error:
+            raise UsageError(
+                f"cannot write {self._folder}: {error.strerror or error}; an update is sent only after the privacy "
+                "accountant is saved, so free some space and resume"
+            ) from None
+
+    def read(self) -> list[Any] | None:
+        """Their state when the newest update was sent; None before the first. Raises UsageError: it is unreadable."""
+        if self._folder is None:
+            return None
+        try:
+            restore_earlier(self._folder.parent)
+            if not self._folder.exists():
+                return None
+            states: list[Any] = state_tree.unflatten(safetensors.torch.load((self._folder / FILE).read_bytes()))
+        except (OSError, safetensors.SafetensorError) as error:
+            raise UsageError(
+                f"cannot read the privacy accountant in {self._folder}: {error}; restore the folder from a backup"
+            ) from None
+        return states
+
+    def load(self, states: list[Any] | None) -> None:
+        """Load a result of `read`. Raises UsageError: it is of other accountants."""
+        if states is None:
+            return
+        try:
+            for one, state in zip(self._accountants, states, strict=True):
+                one.load_state_dict(state)
+        except (ValueError, KeyError) as error:
+            raise UsageError(f"keep: the saved privacy accountants do not fit: {error}; keep the same ones") from None
