@@ -61,7 +61,7 @@ HARMLESS = frozenset(
         "leases",
         "get_state",
     }
-    | {"refused", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
+    | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
 )
 # The board for a worker that joins has the name of its incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
@@ -227,10 +227,10 @@ class Gate:
         self._pass("lease", EVERYBODY, msgspec.msgpack.encode(lease))
         return lease
 
-    def leave_notice(self, line: str) -> None:
+    def leave_notice(self, line: str, seconds: int | None = None) -> None:
         with contextlib.suppress(RecordError):
             self._pass("notice", EVERYBODY, line.encode())
-            self._bus.leave_notice(line)
+            self._bus.leave_notice(line, seconds)
 
     def mark_finished(self, note: bytes, seconds: float) -> None:
         if note:

@@ -32,9 +32,9 @@ class KeptState:
     def __init__(self, keep: Any, device: torch.device):
         if isinstance(keep, Mapping):
             keep = list(keep.values())
-        self._objects = [one for one in keep if one is not None] if isinstance(keep, list | tuple) else [keep]
+        self.objects = [one for one in keep if one is not None] if isinstance(keep, list | tuple) else [keep]
         self._device = device
-        for one in self._objects:
+        for one in self.objects:
             has_state = hasattr(one, "state_dict") and hasattr(one, "load_state_dict")
             if not has_state and not isinstance(one, torch.Generator | np.random.Generator):
                 raise UsageError(
@@ -44,7 +44,7 @@ class KeptState:
     def saved(self) -> Kept:
         """Copies on the CPU. Raises UsageError: a state has a value that only pickle could save."""
         found = []
-        for one in self._objects:
+        for one in self.objects:
             try:
                 found.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
             except TypeError as error:
@@ -57,12 +57,12 @@ class KeptState:
     def load(self, kept: Kept) -> None:
         """The inverse of `saved`. Raises UsageError: it is of other objects."""
         *states, ((version, words, gauss), numpy, of_torch) = map(state_tree.unflatten, kept)
-        before, now = [kind for kind, _ in states], [type(one).__name__ for one in self._objects]
+        before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
         if before != now:
             raise UsageError(
                 f"keep: the checkpoint has [{', '.join(before)}], and the script [{', '.join(now)}]; keep the same"
             )
-        for one, (kind, state) in zip(self._objects, states, strict=True):
+        for one, (kind, state) in zip(self.objects, states, strict=True):
             try:
                 _load(one, state)
             except (ValueError, KeyError, RuntimeError) as error:
@@ -77,7 +77,7 @@ class KeptState:
         """Make the global generators, and those of `keep`, go on in a way that only the secret's holder knows."""
         random.seed(_mixed(secret, random.getstate()))
         np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
-        for one in (*generators_of(self._device), *self._objects):
+        for one in (*generators_of(self._device), *self.objects):
             if isinstance(one, torch.Generator):
                 one.manual_seed(_mixed(secret, one.get_state().tolist()))
             elif isinstance(one, np.random.Generator):

@@ -16,7 +16,7 @@ import functools
 import math
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,14 +25,16 @@ from torch import nn
 from degan.data.base import Batch
 from degan.data.shard import Shard
 from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
 from degan.training.flat import Flat, Group, count, to_numpy
 from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
-from degan.training.protocol import Counters, Learner, Section, State, Step, Vectors
+from degan.training.protocol import Counters, Learner, Part, Section, State, Step, Vectors
 from degan.training.random_generators import exchange, generators_of, seeded
+from degan.training.task import Custom
 from degan.training.transfers import copy_into
 from degan.utils import memory
 from degan.utils.seeds import libraries_aside, libraries_seeded
@@ -45,8 +47,6 @@ COMPARED, NAMED, UNTRAINED = 1000, 20, "model (values of"
 # The names of torch's global generators in a checkpoint: the processor's, and that of the worker's GPU.
 GENERATORS = "global", "device"
 _NOTHING = np.zeros(0, np.float32)
-
-Part = TypeVar("Part")
 
 
 class NetworkSection(tuple[int, int]):
@@ -81,6 +81,9 @@ class GradientLearner(Learner):
         UsageError: a tensor of a network cannot be trained or saved, or the host has too little memory.
         SettingsError: a pattern matches no tensor.
     """
+
+    settings: Experiment
+    custom = Custom(loss=None, metrics=None, optimiser=None)
 
     def __init__(
         self,
@@ -129,8 +132,8 @@ class GradientLearner(Learner):
         self._wrappers.append(wrapper)
         wrapper(self)
 
-    def attach(self, part: Part) -> Part:
-        """Note an object of a mode that computes with these networks; returns it, wrapped as this learner is."""
+    def extend(self, build: Callable[[Any], Part]) -> Part:
+        part = build(self)
         for wrapper in self._wrappers:
             wrapper(part)
         return part

@@ -12,7 +12,7 @@ A part that only some learners have is None, empty or a refusal here, so nothing
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import numpy as np
@@ -37,6 +37,7 @@ Section = tuple[int, int]
 Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
 Metrics = TypeVar("Metrics")
+Part = TypeVar("Part")
 
 
 class LeftError(UsageError):
@@ -66,6 +67,7 @@ class Learner:
         losses: the names of the losses of each step.
         classes, sample_shape: of the data; 1 and () where degan does not read it.
         samples: how many its worker holds; set by whoever has the shard.
+        latent: the size of its generator's input; 0 without one.
         starts_alike: whether all workers build the same initial weights; otherwise one sends its own.
         own_pass: trains once, and returns its figures; None where the runtime takes the steps. Raises `LeftError`.
         has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
@@ -81,6 +83,7 @@ class Learner:
     sample_shape: tuple[int, ...]
     device: torch.device
     samples = 1
+    latent = 0
     starts_alike = True
     own_pass: Callable[[], dict[str, float]] | None = None
     has_skipped = False
@@ -90,6 +93,10 @@ class Learner:
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
         """Let a function wrap the methods of this learner."""
         wrapper(self)
+
+    def extend(self, build: Callable[[Any], Part]) -> Part:
+        """Build an object of a mode that computes with this learner's networks, wrapped as the learner is."""
+        refuse_steps()
 
     # --- the shared tensors -----------------------------------------------------------------------
 
@@ -196,6 +203,10 @@ class Learner:
         """From now on learn at this share of the settings' learning rates."""
         refuse_steps()
 
+    def set_rate(self, network: str, rate: float) -> None:
+        """Set the learning rate of a network's next steps."""
+        refuse_steps()
+
     def reset_optimisers(self) -> None:
         """Reset the optimisers to their state before the first step."""
         refuse_steps()
@@ -227,6 +238,10 @@ class Learner:
     def show(self, count: int) -> torch.Tensor | None:
         """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None where it generates none."""
         return None
+
+    def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
+        """From now on draw from a mixture of EMA generators. Raises ValueError: it has no generator."""
+        raise ValueError("only a GAN can draw from a mixture of generators")
 
     def by_class(self) -> ByClass | None:
         """Its generator, if that draws by class."""

@@ -122,7 +122,8 @@ def start_worker(
     for name, text in files.items():
         write_whole(home / Path(name).name, text, mode=PRIVATE)
     (home / f"w{number}.exit").unlink(missing_ok=True)
-    command = ["sh", "-c", KEEP_CODE, "sh", str(home / f"w{number}.exit"), sys.executable, "-m", "degan.worker"]
+    command = ["sh", "-c", KEEP_CODE, "sh", str(home / f"w{number}.exit")]
+    command += [*(["env", "DEGAN_LAUNCHED=1"] if is_script else []), sys.executable, "-m", "degan.worker"]
     work = home / FILES / f"w{number}" if is_script else home
     work.mkdir(parents=True, exist_ok=True)
     with open(home / f"w{number}.txt", "wb") as output:

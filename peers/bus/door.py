@@ -218,7 +218,10 @@ class Bus(Protocol):
     def tell(self, news: bytes) -> None:
         """Show these words at my node, for people who look from outside; they go there with the next renewal."""
 
-    def leave_notice(self, line: str) -> None:
+    def with_notice(self) -> Collection[int]:
+        """The peers that had a notice at the last call of `leases`; a worker's next claim deletes its notice."""
+
+    def leave_notice(self, line: str, seconds: int | None = None) -> None:
         """Tell the peers' logs why this worker was refused. Needs no lease, and never fails."""
 
     def release(self) -> None:

@@ -101,6 +101,7 @@ class Rendezvous:
         watch: called at each look; returns the workers that have finished, without which the run must not begin again,
             or raises to end the wait.
         changed: in a study, the keys of `agreed` in which this worker departs from the study's settings; else None.
+        absent: returns the workers that are known not to come. With `begin_with` they are not awaited.
 
     Attributes:
         lease: our own lease.
@@ -120,7 +121,9 @@ class Rendezvous:
         peers: Collection[int] | None = None,
         watch: Callable[[], Collection[int]] = tuple,
         changed: Collection[str] | None = None,
+        absent: Callable[[], Collection[int]] = tuple,
     ):
+        self._known_absent = absent
         self._bus, self._agreed = bus, agreed
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
         self._everybody = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
@@ -212,7 +215,7 @@ class Rendezvous:
                     if common is not None:
                         agreeing[peer] = (lease.incarnation, common)
             there = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
-            is_late = time.monotonic() >= deadline
+            is_late = time.monotonic() >= deadline or self._are_all_others_absent(leases)
             self._check_strangers(1 + len(there), is_late)
             start = self._join(checkpoints, followed, there)
             if start is None and not self._check_misfits(leases, {self._bus.worker, *there}, is_late):
@@ -230,6 +233,11 @@ class Rendezvous:
                 self._log("; ".join([f"waiting{self._awaited(missing)}, {until}", *self._signs(leases, missing)]))
                 next_line, pause_s = now + pause_s, min(2 * pause_s, MOST_PAUSE_S) if self._begin_with else pause_s
             time.sleep(POLL_S)
+
+    def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:
+        """Whether nobody else can come, so that waiting for the timeout is pointless."""
+        absent = {worker for worker in self._known_absent() if leases.get(worker) is None}
+        return self._begin_with is not None and bool(absent) and self._everybody <= self._heard | absent
 
     def _until(self, left_s: float) -> str:
         """For how long the others are awaited, for a person."""

@@ -246,7 +246,10 @@ class MemoryBus:
     def tell(self, news: bytes) -> None:
         pass  # Nobody looks into a process from outside.
 
-    def leave_notice(self, line: str) -> None:
+    def with_notice(self) -> Collection[int]:
+        return ()
+
+    def leave_notice(self, line: str, seconds: int | None = None) -> None:
         pass  # This bus has no log.
 
     def release(self) -> None:

@@ -368,10 +368,17 @@ KINDS = (
     ),
     Kind(("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure, WithNoise.PUBLIC),
     Kind(
-        ("seed", "decline", "attempt"),
-        "the seed that opens a complete sum, or that it declines a round; as a leader, who is in a sum",
+        ("seed", "attempt"),
+        "the seed that opens a complete sum; as a leader, who is in a sum",
         "a secure sum",
         _is_secure,
+        WithNoise.PUBLIC,
+    ),
+    Kind(
+        ("decline",),
+        "that it sends no further answer in a round",
+        "a secure sum; a script in rounds",
+        lambda settings: _is_secure(settings) or _in(InRounds)(settings) and settings.is_script,
         WithNoise.PUBLIC,
     ),
     Kind(
@@ -591,7 +598,7 @@ KINDS = (
     ),
     Kind(
         ("notice",),
-        "if it is refused, the reason, with the agreed values that differ",
+        "if it is refused, the reason, with the agreed values that differ; that its script has failed",
         "always",
         _has_peers,
         WithNoise.PUBLIC,
@@ -624,7 +631,7 @@ BY_NAME = {name: kind for kind in KINDS for name in kind.names}
 # The only kinds of a run with a secure sum, by their first names. Any model in them is the shared one.
 WITH_SECURE_SUM = frozenset(
     {"masked", "card", "seed", "masked_sums", "model", "asked", "final", "samples", "range", "digest", "report"}
-    | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial"}
+    | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial", "decline"}
 )
 
 

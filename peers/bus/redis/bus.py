@@ -206,6 +206,9 @@ class RedisBus:
     def strangers(self) -> dict[int, str]:
         return dict(self._authenticator.strangers)
 
+    def with_notice(self) -> Collection[int]:
+        return self._notices.present
+
     def sightings(self, missing: Collection[int]) -> list[str]:
         return self._sightings.lines(self._nodes, self._may_look, missing)
 

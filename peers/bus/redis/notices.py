@@ -33,17 +33,21 @@ class Notices:
     def __init__(self, authenticator: Authenticator, log: Callable[[str], None], now: Callable[[], float] = time.time):
         self._authenticator, self._log, self._now = authenticator, log, now
         self._logged: dict[int, Any] = {}
+        self.present: frozenset[int] = frozenset()
         self._beats: dict[int, int] = {}
         self._clocks_off: set[int] = set()
 
     def note_refusal(self, peer: int, key: str, value: Any) -> None:
         """Log the notice of a peer, if there is a new one that opens with the run's key."""
+        if value is None and self._logged.pop(peer, None) is not None:
+            self.present -= {peer}
         if value is None or self._logged.get(peer) == value:
             return
         self._logged[peer] = value
         cipher = self._authenticator.cipher(key)
         line = value if cipher is None else cipher.open_field("", value)
         if line is not None:
+            self.present |= {peer}
             self._log(f"worker {peer} was refused, and reports: {printable(bytes(line), MOST_CHARACTERS)}")
 
     def note_clock(self, lease: Lease) -> None:

@@ -127,10 +127,12 @@ class OwnLease:
     def tell(self, news: bytes) -> None:
         self._news = news
 
-    def leave_notice(self, line: str) -> None:
+    def leave_notice(self, line: str, seconds: int | None = None) -> None:
         key = self._keys.notice(self._worker)
         with contextlib.suppress(redis.RedisError):
-            self._node.client.set(key, self._authenticator.encrypt_field(key, "", line.encode()), ex=NOTICE_S)
+            self._node.client.set(
+                key, self._authenticator.encrypt_field(key, "", line.encode()), ex=seconds or NOTICE_S
+            )
 
     def release(self) -> None:
         key = self._keys.lease(self._worker)
