@@ -255,8 +255,8 @@ def _report(settings: Experiment) -> list[str]:
     if not _is_secure(settings):
         return []
     return [
-        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, digests of its "
-        "settings, class names and weights, and whether an error has ended it (not its text)"
+        "when it finishes, stops or fails, for the organiser's table: in how many rounds it has trained, digests of "
+        "its settings, class names and weights, and whether an error has ended it (not its text)"
     ]
 
 
@@ -330,9 +330,9 @@ def _final(settings: Experiment) -> list[str]:
     if settings.is_script:
         return [f"the final model ({_networks(settings)}) with the names and shapes of its tensors, for the organiser"]
     if settings.mode.traits.distils:
-        return ["the student, if it trains one, for the leader of the study"]
+        return ["the student, if it trains one, for the organiser"]
     if settings.mode.traits.evolves:
-        return ["its final generator and discriminator, for the leader of the study"]
+        return ["its final generator and discriminator, for the organiser"]
     return [f"the final model ({_networks(settings)}), for workers that are away at the end"]
 
 
@@ -447,7 +447,7 @@ KINDS = (
     ),
     Kind(
         ("final",),
-        "the final model, for workers that are away at the end and for the leader of a study",
+        "the final model, for workers that are away at the end and for the organiser of a study",
         "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
         _leaves_final,
         WithNoise.DERIVED,
@@ -529,9 +529,9 @@ KINDS = (
     ),
     Kind(
         ("report",),
-        "when it finishes, stops or fails, for the leader's table: in how many steps it has trained, each metric that "
-        "is one number at the last and the best step, digests of its settings, class names and weights, and whether an "
-        "error has ended it (not its text)",
+        "when it finishes, stops or fails, for the organiser's table: in how many rounds or steps it has trained, "
+        "each metric that is one number at the last and the best of them, digests of its settings, class names and "
+        "weights, and whether an error has ended it (not its text)",
         "a study",
         _is_site,
         details=_report,
@@ -659,7 +659,7 @@ def leaving(settings: Experiment, reader: Reader = Reader.WORKERS) -> list[str]:
 def disclosure(settings: Experiment) -> list[str]:
     """The lines that a site sees before it sends anything."""
     lines = ["To the other sites alone go:", *(f"  - {line}" for line in leaving(settings))]
-    lines += ["The leader of the study can read all of this too."] if _is_site(settings) else []
+    lines += ["The organiser can read all of this too."] if _is_site(settings) else []
     lines += [f"The relay sees {line}." for line in leaving(settings, Reader.SERVER)]
     return [*lines, *closing_lines(settings)]
 

@@ -28,6 +28,7 @@ from launch.hosts import nodes
 from launch.hosts.certificates import Authority
 from launch.local import servers
 from launch.study import finish_marks, invitation, join
+from launch.study import relay as relay_command
 from launch.study import study_folder as studies
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.client import disconnect, make_client
@@ -275,3 +276,28 @@ def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
         admit(client, visit)
     disconnect(client)
     assert "--memory" in refusal.value.fix and "redis.conf" not in str(refusal.value)
+
+
+def test_invite_waits_for_a_relay_that_is_starting(study, stack, capsys, monkeypatch):
+    monkeypatch.setattr(relay_command, "FIRST_SIGN_S", 60)
+    relay = study.start("relay", "relay", study.file)
+    invited = invite(study, "hamburg")
+    assert "does not answer" not in capsys.readouterr().out
+    connected(stack, invited)
+
+    assert main(["relay", str(study.file)]) == 2 and "is in use" in capsys.readouterr().err
+    relay.send_signal(signal.SIGHUP)
+    connected(stack, invited)
+    relay.send_signal(signal.SIGINT)
+    assert relay.wait() == 0
+    shown, port = read_text(relay.log), nodes.nodes_of(config.load(study.file))[0].port
+    assert f"port {port}" in shown and "only this machine" in shown and "key is on this machine" in shown
+    assert "Redis" not in shown and len(shown.splitlines()) <= 8
+
+
+def test_a_relay_whose_redis_does_not_start_names_the_cause(study, capsys, processes):
+    studies.make(config.load(study.file), study.folder / "study.study", NOW)
+    with open("study.study/relay/redis.conf", "a") as conf:
+        conf.write("no-such-directive 1\n")
+    assert main(["relay", str(study.file)]) == 2
+    assert "no-such-directive" in capsys.readouterr().err
