@@ -233,7 +233,7 @@ def join(
     """Take part in a study until its end, as `degan join`, and return this site's run.
 
     Args:
-        invitation: the file that the study's leader has sent.
+        invitation: the file that the study's organiser has sent.
         root: the folder with this site's data.
         code: the file with the networks or the data, where the study needs one.
         settings: more settings of this site, such as `{"data.batch_size": 16}`.

@@ -25,7 +25,7 @@ def _report(argv: Sequence[str] | None) -> int:
     words = parser.parse_args(argv)
     if words.run.is_file():
         if words.real_images:
-            raise UsageError("--real-images: is for a run folder; the leader of a study has no images")
+            raise UsageError("--real-images: is for a run folder; the organiser of a study has no images")
         from launch.output import Output
         from launch.study import report
 

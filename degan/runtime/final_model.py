@@ -488,7 +488,7 @@ class Watch:
             StopRequestedError: the leader of the study has stopped it.
         """
         if self._is_site and self._bus.is_asked_to_stop:
-            raise StopRequestedError("the leader of the study has stopped it")
+            raise StopRequestedError("the organiser has stopped the study")
 
         if self._is_on and time.monotonic() >= self._next_look_s:
             for worker, _ in self._look().items() - self._marks.items():

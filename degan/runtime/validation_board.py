@@ -88,7 +88,8 @@ class ValidationBoard:
                 break
             if time.monotonic() > deadline:
                 names = ", ".join(map(str, sorted(missing)))
-                self._log(f"no validation figure of step {step} has come from worker {names}; choosing without it")
+                when = f"{self._settings.unit} {step}"
+                self._log(f"no validation figure of {when} has come from worker {names}; choosing without it")
                 break
             self._post(mine)
             time.sleep(poll_s)

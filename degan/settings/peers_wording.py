@@ -26,14 +26,14 @@ TERMS = {
     "new_files": "python -m launch secure writes the files of security.folder",
     "start_with_tls": "start it with the redis.conf of python -m launch secure",
 }
-_ASK = "ask the leader of the study for"
+_ASK = "ask the study's organiser for"
 # By error code. The user of a site has an invitation, and neither settings nor a Redis.
 SITE_FIXES = {
     "wrong_password": f"this invitation is withdrawn or replaced; {_ASK} a new one",
     "other_ca": f"this invitation is not for the study that the relay serves, or this clock is wrong; {_ASK} a new one",
     "certificate_expired": f"this invitation has expired; {_ASK} a new one",
     "duplicate": "an invitation serves one machine at a time, so stop that one first",
-    "refused": "ask the leader of the study whether the relay is running",
+    "refused": "ask the study's organiser whether the relay is running",
     **dict.fromkeys(
         ("unknown_host", "no_route", "timeout"),
         "if this network needs a proxy, set HTTPS_PROXY; else ask whether a firewall blocks that address",
@@ -41,12 +41,12 @@ SITE_FIXES = {
     **dict.fromkeys(("full", "maxmemory"), f"{_ASK} a relay with more --memory"),
     **dict.fromkeys(
         ("mode", "version", "clients", "policy", "writing", "save_failed"),
-        "the relay is at fault, so send this message to the leader of the study",
+        "the relay is at fault, so send this message to the study's organiser",
     ),
 }
 # `degan join` always resumes, and has no option for it.
 SITE_TERMS = TERMS | {"resume": "`degan join`"}
-# The Redis of a study's leader is its relay.
+# The Redis of a study's organiser is its relay.
 LEADER_FIXES = {"refused": "start the relay there with `degan relay`, or correct peers.relay"}
 
 

@@ -43,12 +43,12 @@ def listed(peers: Any) -> Any:
 
 
 def named(text: str, seats: list[str]) -> str:
-    """Insert each worker's seat name before its number in a message."""
+    """Replace `worker 2` and `workers 0, 1` in a message by the names of their seats."""
 
     def name(found: re.Match[str]) -> str:
         numbers = [int(number) for number in re.findall(r"\d+", found[1])]
         if any(number >= len(seats) for number in numbers):
             return found[0]
-        return f"{', '.join(seats[number] for number in numbers)} ({found[0]})"
+        return ", ".join(seats[number] for number in numbers)
 
     return _WORKERS.sub(name, text) if seats else text

@@ -86,7 +86,8 @@ class BestRound:
         elif metric is not None:
             self.choice = before.after(step, [figure] if figure else [], self._settings.run.patience)
         if before.is_outdated(self.choice.figures):
-            self._log(f"warning: the validation data has changed, so the best step is chosen anew from step {step:,}")
+            unit = self._settings.unit
+            self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
         if self.choice.step:
             self._write()
 
@@ -96,16 +97,16 @@ class BestRound:
 
     def end(self) -> None:
         """After the last step: say which round is the best."""
-        choice = self.choice
+        choice, unit = self.choice, self._settings.unit
         if self._board is not None:
             self._board.end()
         if choice.ended:
             self._log(
-                f"ended early at step {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
+                f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
             )
         if choice.best is not None:
             whose = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
-            self._log(f"the best step is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{whose}")
+            self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{whose}")
         elif self._settings.run.patience:
             self._log("warning: run.patience has had no effect, because no worker has had a validation figure")
 

@@ -77,7 +77,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     elif found := final_model.rebuild(bus, settings, learner_for, votes, board):
         _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights, **chosen})
         if found.alone_steps:
-            _warn(f"one site has trained {found.alone_steps} of this model's {step} steps alone")
+            _warn(f"one site has trained {found.alone_steps} of this model's {step} {settings.unit}s alone")
     elif before is None:
         raise _missing(settings, votes)
 

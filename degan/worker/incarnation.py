@@ -75,8 +75,9 @@ class Incarnation:
         at_start(settings, log, releases=releases_of(settings, setup.learner))
         site_check.conclude(setup.found, log)
         self._private_site(setup, is_dry=True)
+        who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.workers}")
         log(
-            f"worker {self.worker} of {settings.workers}: {len(setup.shard):,} samples, "
+            f"{who}: {len(setup.shard):,} samples, "
             f"{setup.learner.size:,} parameters, device {setup.learner.device}; nothing was started"
         )
 
@@ -154,7 +155,7 @@ class Incarnation:
             if loop.is_outdated:
                 fix = "start a new run" + ", or raise run.steps" * (not settings.is_discriminant)
                 self.console.warn(
-                    "warning: the data has changed, but no step was left to train: the models and the verdict remain "
+                    "warning: the data has changed, but nothing was left to train: the models and the verdict remain "
                     f"those of the earlier data; {fix}"
                 )
             else:

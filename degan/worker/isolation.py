@@ -49,6 +49,7 @@ class Isolation:
     def __init__(self, settings: Experiment, log: Callable[[str], None]):
         self._steps, self._patience_s, self._log = settings.run.steps, settings.connect_timeout_s, log
         self._mode = settings.bus.on_isolation
+        self._unit = settings.unit
         self._stops = settings.bus.on_isolation != "go_on"
         self._lost: tuple[int, ...] = ()
         # The first step alone, and its time; None in company.
@@ -75,12 +76,12 @@ class Isolation:
             self.alone_steps += 1
             if self._since is None:
                 self._since, self._since_s, self._lost = step, now_s, company.lost
-                self._log(f"alone since step {step}: {self._who()} unreachable; {self._plan()}")
+                self._log(f"alone since {self._unit} {step}: {self._who()} unreachable; {self._plan()}")
             self.must_stop = self._stops and now_s - self._since_s >= self._patience_s
         elif self._since is not None:
             self._stretches.append((self._since, self._step))
             who = f"worker {_names(company.live)} is back" if company.live else "the others have finished"
-            self._log(f"{who}; trained alone from step {self._since} to {self._step}")
+            self._log(f"{who}; trained alone from {self._unit} {self._since} to {self._step}")
             self._since, self.must_stop = None, False
         self._step = step
 
@@ -95,10 +96,10 @@ class Isolation:
         """
         if self._since is None:
             if self._stretches:
-                parts = ", ".join(f"from step {first} to {last}" for first, last in self._stretches)
+                parts = ", ".join(f"from {self._unit} {first} to {last}" for first, last in self._stretches)
                 self._log(f"trained alone {parts} (of {self._steps})")
             return
-        alone = f"trained alone since step {self._since} (of {self._steps}): {self._who()} unreachable"
+        alone = f"trained alone since {self._unit} {self._since} (of {self._steps}): {self._who()} unreachable"
         if is_requested:
             self._log(alone)
         elif self.must_stop and self._step < self._steps:
@@ -106,7 +107,7 @@ class Isolation:
             error = AwaitedError if self._mode == "wait" else IsolatedError
             raise error(
                 f"{alone} and did not come back within {self._patience_s:g} s (connect_timeout_s); this worker stopped "
-                f"after step {self._step}{fix}"
+                f"after {self._unit} {self._step}{fix}"
             )
         else:
             raise IsolatedError(f"{alone}; since then the model has learned from this worker's own data only")

@@ -208,7 +208,7 @@ class Loop:
             self._save(step)
         self._best.end()
         self._hand_over.give_best(step)
-        self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
+        self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
     # --- the beginning and an early end -------------------------------------------------------
@@ -240,7 +240,7 @@ class Loop:
             self._mode.leave(is_together=answer is Answer.STOP_TOGETHER)
         self._save(step)
         self.has_left = True
-        self._log(f"stopped after step {step}, {answer.value}; continue with {resume_option()}")
+        self._log(f"stopped after {self._settings.unit} {step}, {answer.value}; continue with {resume_option()}")
         return step
 
     def _drop_step(self, error: LeftError) -> int:
@@ -248,7 +248,9 @@ class Loop:
         self._mode.leave(is_together=False)
         self.has_left = True
         step = max(self._checkpoints.steps(), default=0)
-        self._log(f"{error}, so this worker leaves the others; {resume_option()} continues after step {step}")
+        self._log(
+            f"{error}, so this worker leaves the others; {resume_option()} continues after {self._settings.unit} {step}"
+        )
         return step
 
     def record(self, step: int, metrics: list[Metric]) -> None:
@@ -310,7 +312,7 @@ class Loop:
         saved, _ = self._load(step)
         is_taken = bool(self._newest_values().get("is_taken"))
         if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._take_result, bus)):
-            self._log(f"finished after {step} steps and {self._trained_s:.1f} s")
+            self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
     def _take_result(self, bus: Bus) -> int | None:
@@ -332,5 +334,5 @@ class Loop:
         self._hand_over.take_best(bus, steps)
         self._company.note_taken(taken)
         self._hand_over.mark_taken(bus, steps)
-        self._log(f"finished after {steps} steps and {self._trained_s:.1f} s")
+        self._log(f"finished after {steps} {self._settings.unit}s and {self._trained_s:.1f} s")
         return steps

@@ -69,7 +69,7 @@ class CompanyKeeper:
         Raises:
             peers.errors.PeersError: the worker's node has failed, or the run has finished elsewhere.
         """
-        mode, steps = self._mode, self._settings.run.steps
+        mode, steps, unit = self._mode, self._settings.run.steps, self._settings.unit
         if not self._settings.bus.never_alone(self._settings.workers) or self._watch is None:
             return True
         if not isinstance(mode, Serves) or mode.serve(step):
@@ -84,12 +84,14 @@ class CompanyKeeper:
         if not is_ending():
             save(step)
             if self._settings.has_epsilon:
-                self._log(f"a site is missing after step {step}; waiting for all (privacy.epsilon)")
+                self._log(f"a site is missing after {unit} {step}; waiting for all (privacy.epsilon)")
             elif (privacy := self._settings.privacy).has_secure_sum:
                 least = privacy.least_sites(self._settings.workers)
-                self._log(f"fewer than {least} sites are here after step {step}; waiting for more (privacy.secure_sum)")
+                self._log(
+                    f"fewer than {least} sites are here after {unit} {step}; waiting for more (privacy.secure_sum)"
+                )
             else:
-                self._log(f"no other worker is here after step {step}; waiting for one (bus.on_isolation: wait)")
+                self._log(f"no other worker is here after {unit} {step}; waiting for one (bus.on_isolation: wait)")
         while not is_ending() and not mode.serve(step):
             if is_stopped() or mode.is_stopping(steps) and not may_train_alone:
                 return False

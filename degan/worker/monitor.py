@@ -233,7 +233,7 @@ class Monitor:
             self._trackers.figures(step, {f"validation/{plain(valid.name)}": valid.value})
             figures.append(f"validation {kind_of(valid.name).word} {valid.value:.4g}")
         if figures:
-            self._log(f"step {step:,}: {', '.join(figures)}")
+            self._log(f"{self._settings.unit} {step:,}: {', '.join(figures)}")
 
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}

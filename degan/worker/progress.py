@@ -83,6 +83,7 @@ class Progress:
         self._console, self._now = console, now
         # On a sparse graph only few workers are peers, so the most that were here stand for all.
         self._steps, self._peers = settings.run.steps, 0
+        self._unit = settings.unit
         self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
         self._lock = threading.Lock()
         self._moment: Moment | None = None
@@ -148,11 +149,11 @@ class Progress:
             due = self._now() >= next_line_s
             fields = self.fields(is_line=due)
             if fields and self._console.has_bar:
-                self._console.draw(fields["step"] / self._steps, text_of(fields))
+                self._console.draw(fields["step"] / self._steps, text_of(fields, self._unit))
             if due:
                 next_line_s += LINE_S
                 if fields:
-                    self._console.write("progress", text_of(fields), **fields)
+                    self._console.write("progress", text_of(fields, self._unit), **fields)
             self.warn_of_symptoms()
         self.warn_of_symptoms()
 
@@ -235,13 +236,13 @@ def _metric_text(fields: dict[str, Any]) -> str:
 OF_TRAINING = {"accuracy": "train accuracy", "rmse": "train RMSE"}
 
 
-def text_of(fields: dict[str, Any]) -> str:
+def text_of(fields: dict[str, Any], unit: str = "step") -> str:
     """A progress line: `step 1,200 of 20,000  3.1 steps/s  1 h 41 min left  g_loss 0.71  peers 2 of 2`."""
-    parts = [f"step {fields['step']:,} of {fields['steps']:,}"]
+    parts = [f"{unit} {fields['step']:,} of {fields['steps']:,}"]
     if "steps_per_s" in fields:
-        parts += [f"{fields['steps_per_s']:.3g} steps/s", f"{duration(fields['left_s'])} left"]
+        parts += [f"{fields['steps_per_s']:.3g} {unit}s/s", f"{duration(fields['left_s'])} left"]
     if "idle_s" in fields:
-        parts.append(f"no new step for {duration(fields['idle_s'])}")
+        parts.append(f"no new {unit} for {duration(fields['idle_s'])}")
     if "stage" in fields:
         return f"{parts[0]}  {fields['stage']}"
     parts += [f"{OF_TRAINING.get(name, name)} {value:.3g}" for name, value in fields["losses"].items()]

@@ -31,7 +31,7 @@ def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]
         with contextlib.closing(connect.open_briefly(setup.settings, setup.worker, run / f"w{setup.worker}")) as bus:
             send(bus, setup, run, step)
     except PeersError as error:
-        warn(f"the leader of the study did not receive this site's report: {error}; the same command sends it again")
+        warn(f"the organiser did not receive this site's report: {error}; the same command sends it again")
 
 
 def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:

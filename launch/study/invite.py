@@ -16,7 +16,7 @@ from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
-from launch.study import study_code
+from launch.study import relay, study_code
 from launch.study.invitation import MOST_BYTES, Invitation, weights_sha256
 from launch.study.study_code import Code
 from launch.study.study_folder import (
@@ -71,6 +71,7 @@ def invite(
     if not 1 <= days <= DAYS:
         raise UsageError(f"--days {days}: expected 1 to {DAYS}")
     folder = folder_of(file, study)
+    relay.wait_for_start(file, folder, log)
     custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     weights = _weights_to_send(experiment.init_from) if experiment.init_from else ""

@@ -113,6 +113,16 @@ class Experiment(Settings, frozen=True, kw_only=True):
         found = [parse(url, "peers").seat for url in urls]
         return found if all(found) else []
 
+    def name_of(self, worker: int) -> str:
+        """A worker in messages and pages: the name of its seat, or `worker 2` where seats have no names."""
+        seats = self.seats
+        return seats[worker] if 0 <= worker < len(seats) else f"worker {worker}"
+
+    @property
+    def unit(self) -> str:
+        """What `run.steps` counts, in messages and pages."""
+        return "round" if self.mode.traits.has_rounds else "step"
+
     @property
     def is_script(self) -> bool:
         """Whether the user's own script trains, so that degan has neither the networks nor the data."""

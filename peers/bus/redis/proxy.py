@@ -101,7 +101,7 @@ class Proxy:
             # A host with a direct route gets this answer too, while its relay is not running yet.
             raise ProxyError(
                 f"the proxy {self} forbids {target}: HTTP {status}; many proxies allow only port 443",
-                "ask its administrator to allow that address, or the leader of the study for a relay on port 443",
+                "ask its administrator to allow that address, or the study's organiser for a relay on port 443",
             )
 
     def _why_no_login(self, header: bytes) -> tuple[str, str]:

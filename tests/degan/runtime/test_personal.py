@@ -233,4 +233,4 @@ def test_a_finished_run_is_not_judged_on_data_that_it_has_not_trained_on(tmp_pat
     before = train(resume=False)
     add(range(10, 20))
     assert train(resume=True) == before
-    assert "no step was left to train" in (tmp_path / "run/w0/log.txt").read_text()
+    assert "nothing was left to train" in (tmp_path / "run/w0/log.txt").read_text()

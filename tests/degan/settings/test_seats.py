@@ -37,8 +37,8 @@ def test_a_relay_that_does_not_fit_is_named_by_its_key(peers, words):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("worker 1 is gone", "berlin (worker 1) is gone"),
-        ("workers 0, 1 to finish", "hamburg, berlin (workers 0, 1) to finish"),
+        ("worker 1 is gone", "berlin is gone"),
+        ("workers 0, 1 to finish", "hamburg, berlin to finish"),
         ("worker 7 has come, and 2 workers wait", "worker 7 has come, and 2 workers wait"),
     ],
 )

@@ -96,7 +96,7 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
     run = read_run(sites.run(2))
     assert state.of_run(run)[:3] == ("finished", "", 8)
     assert sites.record(2) == attendance.Attendance(giver=1)
-    assert "jena (worker 2) took part in no round" in run_page(run)
+    assert "jena took part in no round" in run_page(run)
 
 
 @pytest.mark.parametrize(

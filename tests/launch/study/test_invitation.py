@@ -84,6 +84,7 @@ def test_a_secret_that_others_can_read_is_refused_and_so_is_one_that_has_ended(t
 )
 def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("launch.study.relay.FIRST_SIGN_S", 0)
     rest = "data: {name: digits}\nmodel: {name: mlp, image_size: 8}\n"
     (tmp_path / "study.yaml").write_text(
         "name: s\npeers: {relay: 'rediss://localhost:1', seats: [hamburg, berlin]}\n" + rest

@@ -123,7 +123,7 @@ def test_a_study_from_the_relay_to_the_report_without_one_of_its_sites(make, cap
     assert [site.wait(DEADLINE_S) for site in sites] == [0, 0], read_text(sites[0].log)
     said = read_text(sites[0].log)
     assert "To the other sites alone go:" in said.partition("starting:")[0], "before anything leaves"
-    assert "berlin (worker 1)" in said
+    assert "berlin" in said and "worker 1" not in said
     assert study.step("hamburg") == study.step("berlin") == 60
     assert record([str(study.folder / "runs" / "berlin")]) == 0
     told = capsys.readouterr().out
@@ -173,7 +173,7 @@ def test_a_site_that_was_away_at_the_end_gets_the_final_model(make, monkeypatch)
     assert (study.step("paris"), study.step("hamburg")) == (25, 50)
     monkeypatch.delenv("DEGAN_FAULTS")
     late = degan.join(study.folder / "paris", out=study.folder / "runs" / "paris", settings={"run.log_every": 5})
-    assert "has the final model from hamburg (worker 0)" in read_text(late.folder / "w2" / "log.txt")
+    assert "has the final model from hamburg" in read_text(late.folder / "w2" / "log.txt")
     assert (late.folder / "report.html").exists()
     final = [study.folder / f"runs/{site}/w{k}/checkpoints/000050" for k, site in ((0, "hamburg"), (2, "paris"))]
     mine, theirs = (load_file(folder / "model.safetensors") for folder in final)
@@ -215,11 +215,11 @@ def test_sites_that_do_not_fit_are_named_there_and_in_the_leaders_log(make, tmp_
 
     other = study.join("paris", "--set", "seed=5", name="other")
     assert other.wait(DEADLINE_S) == 2 and "seed is 5 here" in last_line(other)
-    is_named(leader, "paris (worker 2) was refused")
+    is_named(leader, "paris was refused")
 
     twice = study.join("berlin", name="twice")
     assert twice.wait(DEADLINE_S) == 2 and "an invitation serves one machine at a time" in last_line(twice)
-    is_named(leader, "berlin (worker 1) was refused")
+    is_named(leader, "berlin was refused")
 
     studies.make(config.load(study.file), tmp_path / "another", datetime.datetime.now(datetime.timezone.utc))
     assert main(["invite", str(study.file), "--site", "paris", "--study", "another", "--out", "strange"]) == 0
@@ -228,7 +228,7 @@ def test_sites_that_do_not_fit_are_named_there_and_in_the_leaders_log(make, tmp_
 
     monkeypatch.setenv("DEGAN_FAULTS", "w2:attack:nan")
     is_named(study.join("paris"), "has left this worker's answer out")
-    is_named(leader, "the result of paris (worker 2) is not finite")
+    is_named(leader, "the result of paris is not finite")
     assert len(begun(leader)) == 1 and leader.poll() is None
 
 
