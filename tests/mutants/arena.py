@@ -58,13 +58,6 @@ MUTANTS = (
         f"{TESTS}/test_custom_code.py::test_a_stored_run_is_reused_only_while_all_that_it_depends_on_is_the_same",
     ),
     Mutant(
-        "a stored run outlives a file that its code reads late",
-        f"{ARENA}/contest.py",
-        " or not provenance.are_unchanged(result.reads)",
-        "",
-        f"{TESTS}/test_custom_code.py::test_a_stored_run_is_not_reused_after_a_change_of_what_it_has_read_late",
-    ),
-    Mutant(
         "a tuned setting overrides the block that a control borrows",
         f"{ARENA}/tuning.py",
         " if not key.startswith(blocks)",

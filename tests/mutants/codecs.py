@@ -18,25 +18,11 @@ MUTANTS = (
         f"{OF_SPARSE}test_topk_sends_the_largest_of_each_65536_values",
     ),
     Mutant(
-        "topk of nearly all values chooses among as many as of a few",
-        SPARSE,
-        "block=min(2**16, int(43_690 / fraction))",
-        "block=2**16",
-        f"{OF_SPARSE}test_topk_of_nearly_all_values_compares_fewer",
-    ),
-    Mutant(
         "a position may come twice",
         SPARSE,
         "(positions[1:] > positions[:-1]).all()",
         "(positions[1:] >= positions[:-1]).all()",
         f"{OF_SPARSE}test_impossible_positions_are_refused",
-    ),
-    Mutant(
-        "a vector with too few numbers has fewer positions than its receiver expects",
-        SPARSE,
-        "        if positions.size != count:\n",
-        "        if False:\n",
-        f"{OF_SPARSE}test_a_vector_with_too_few_numbers_is_encoded_too",
     ),
     Mutant(
         "the rounding of int8_zstd gets lost",

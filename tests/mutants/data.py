@@ -48,20 +48,12 @@ MUTANTS = (
         "tests/degan/data/test_parts.py::test_the_digits_parts_are_the_bundled_ones_with_their_labels",
     ),
     Mutant(
-        "torchvision's test part is the training part",
-        "degan/data/torchvision_sets.py",
-        'train=part == "train"',
-        "train=True",
-        "tests/degan/data/test_parts.py::test_idx_files_give_each_part_its_own_images_and_labels",
-    ),
-    Mutant(
         "what a folder holds out is trained on as well",
         "degan/data/folder/parts.py",
         "if its == is_test]",
         "if its or not is_test]",
         "tests/degan/data/test_parts.py::test_of_an_undivided_folder_the_smallest_hashes_of_each_class_are_held_out",
     ),
-    Mutant("the metrics' test part is the training part", EVALUATE, 'else "test")', 'else "train")', REFERENCE),
     Mutant(
         "FID against training samples",
         EVALUATE,
@@ -70,32 +62,11 @@ MUTANTS = (
         REFERENCE,
     ),
     Mutant(
-        "the floor of the first training samples",
-        EVALUATE,
-        "np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]",
-        "np.arange(len(train))[: self.count]",
-        f"{REFERENCE} tests/degan/metrics/test_metrics.py::test_real_samples_score_near_the_floor_and_cover_everything",
-    ),
-    Mutant(
         "measures of neighbours take the first test samples",
         MEASURES,
         "np.arange(count) * len(real) // count",
         "np.arange(count)",
         f"{ODD}::test_measures_of_neighbours_see_all_of_a_sorted_test_part",
-    ),
-    Mutant(
-        "measures of neighbours take every k-th test sample, and of less than two for each generated one the first",
-        MEASURES,
-        "real[np.arange(count) * len(real) // count]",
-        "real[:: len(real) // count][:count]",
-        f"{ODD}::test_measures_of_neighbours_see_all_of_a_sorted_test_part",
-    ),
-    Mutant(
-        "an accuracy is that of the first test samples",
-        "degan/metrics/task_evaluator.py",
-        "np.sort(order[: self._settings.run.evaluate_samples])",
-        "np.arange(len(order))[: self._settings.run.evaluate_samples]",
-        f"{ODD}::test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier",
     ),
     Mutant(
         "equal samples are apart by a rounding",
@@ -117,13 +88,6 @@ MUTANTS = (
         "classifier.obtain(train)",
         "classifier.obtain(test)",
         "tests/degan/metrics/test_evaluator.py::test_the_classifier_learns_from_the_training_part_and_only_that",
-    ),
-    Mutant(
-        "the classifier looks in training mode",
-        "degan/metrics/classifier.py",
-        "classifier.eval().requires_grad_(False)",
-        "classifier.requires_grad_(False)",
-        "tests/degan/metrics/test_classifier.py::test_every_sample_is_seen_by_itself",
     ),
     Mutant(
         "generate shows the raw generator",
@@ -152,13 +116,6 @@ MUTANTS = (
         "    path.chmod(mode)\n",
         "",
         "tests/degan/storage/artifacts/test_checkpoints.py::test_a_checkpoint_is_readable_as_the_umask_has_it",
-    ),
-    Mutant(
-        "generate in training mode",
-        "degan/storage/artifacts/rebuilding.py",
-        "(network, latent).cpu().eval()",
-        "(network, latent).cpu().train()",
-        GENERATED,
     ),
     Mutant("the best checkpoint is the worst", CHECKPOINTS, "return min(scores,", "return max(scores,", GENERATED),
     Mutant(

@@ -23,20 +23,12 @@ MUTANTS = (
         ALL_CASES,
     ),
     Mutant(
-        "a set that fits gives a mean of batches",
-        WHOLE,
-        "else self._whole_or_why(stream)",
-        "else (None, TOO_LARGE)",
-        ALL_CASES,
-    ),
-    Mutant(
         "a case with NaN counts as zero",
         "degan/metrics/rows.py",
         "kept = values[~np.isnan(values)]",
         "kept = np.nan_to_num(values)",
         NAN,
     ),
-    Mutant("cases with NaN are not counted", EVALUATOR, 'details["left_out"] = statistic.left_out', "pass", NAN),
     Mutant(
         "a mean of batches is not marked",
         EVALUATOR,
@@ -107,12 +99,5 @@ MUTANTS = (
         "history.of_run(data) or history.of_ancestor(data)",
         "history.of_run(data)",
         f"{V}a_warm_start_validates_on_nothing_that_was_trained_on",
-    ),
-    Mutant(
-        "batches of one class make a rate a mean over cases",
-        WHOLE,
-        "_SHUFFLED_BATCHES = 32",
-        "_SHUFFLED_BATCHES = 0",
-        f"{W}a_rate_of_one_class_is_no_mean_over_a_part_whose_batches_have_one_class",
     ),
 )

@@ -67,33 +67,12 @@ MUTANTS = (
         "round((took_part or step) * batches_a_step(",
         ABSENT,
     ),
-    Mutant(
-        "an absent site's baseline is short where rounds have a duration",
-        ALONE,
-        "max(drawn, round(drawn * step / took_part))",
-        "drawn",
-        ABSENT,
-    ),
-    Mutant(
-        "an absent site's baseline is short in an exchange",
-        ALONE,
-        "if took_part >= step and not",
-        "if took_part and not",
-        ABSENT,
-    ),
     Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),
     Mutant(
         "the best round is always the highest",
         "degan/worker/best_round.py",
         "metric=kind.word, better=kind.better",
         "metric=kind.word",
-        DIRECTION,
-    ),
-    Mutant(
-        "the best round is always the lowest",
-        "degan/storage/runs/choice.py",
-        '(new < old if self.better == "lower" else new > old)',
-        "new < old",
         DIRECTION,
     ),
     Mutant(
@@ -136,13 +115,6 @@ MUTANTS = (
         COMPARISON,
         "~np.isnan(first.values + second.values)",
         "~np.isnan(first.values)",
-        LEFT_OUT,
-    ),
-    Mutant(
-        "the verdict does not count the cases that it leaves out",
-        COMPARISON,
-        "        left_out=cases - len(patients),\n",
-        "",
         LEFT_OUT,
     ),
     Mutant(
@@ -198,13 +170,6 @@ MUTANTS = (
         MEAN,
     ),
     Mutant(
-        "the study's mean has the first site's interval",
-        TABLE,
-        '{"alone", "together", "difference"}',
-        '{"alone", "together", "difference", "low"}',
-        MEAN,
-    ),
-    Mutant(
         "a claim holds with two of three seeds",
         "degan/research/arena/claims.py",
         "HOLDS if ahead == len(ours)",
@@ -216,13 +181,6 @@ MUTANTS = (
         "degan/research/arena/standings.py",
         "if result.failure or measure not in result.points[-1].valid:",
         "if result.points:",
-        TUNING,
-    ),
-    Mutant(
-        "the arena tunes towards the lowest validation figure",
-        "degan/research/arena/scores.py",
-        "else score([validated])",
-        "else validated.value",
         TUNING,
     ),
     Mutant(

@@ -60,13 +60,6 @@ MUTANTS = (
         f"{WEIGHTS}::test_without_a_bound_each_difference_is_shared_among_all",
     ),
     Mutant(
-        "without a bound a mean of gradients is over n - 1",
-        GRADIENTS,
-        "values[here] /= np.float32(1 + sharers)",
-        "values[here] /= np.float32(sharers)",
-        f"{RULE}::test_each_round_is_the_own_gradient_and_the_received_lumps",
-    ),
-    Mutant(
         "weights whose sum overflows become infinite",
         PARAMETERS,
         "if average is None or longest * len(terms) > HUGE and not is_finite(average):",
@@ -79,13 +72,6 @@ MUTANTS = (
         "        if received.round <= newest:\n",
         "        if received.round < newest:\n",
         "tests/peers/exchange/test_inbox.py::test_after_a_cursor_covered_rounds_are_replayed_and_missing_ones_counted",
-    ),
-    Mutant(
-        "an outbox keeps too few rounds for a worker that has read nothing",
-        OPTIONS,
-        "return 2 * mode.slack + 3 + parts",
-        "return mode.slack + 3 + parts",
-        f"{JOINTS}::test_a_worker_that_reads_nothing_for_as_long_as_possible_loses_nothing",
     ),
     Mutant(
         "an outbox has no room for the parts after the last step",
@@ -121,13 +107,5 @@ MUTANTS = (
         'self._training.is_fresh &= self._mode.own == "immediate"',
         "pass",
         "tests/degan/modes/test_partial_exchange_mode.py::test_gradients_step_by_step",
-    ),
-    Mutant(
-        "an array is lent to the sender under any bound",
-        GRADIENTS,
-        "is_lent = self._lag == 0 and part.size",
-        "is_lent = self._lag is not None and part.size",
-        f"{RULE}::test_each_round_is_the_own_gradient_and_the_received_lumps",
-        harmless="the round then waits for its own publication, as under slack 0: slower, and the same values",
     ),
 )

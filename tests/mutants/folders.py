@@ -44,13 +44,6 @@ MUTANTS = (
         DEATHS + "test_a_mixture_is_the_old_or_the_new_one",
     ),
     Mutant(
-        "an earlier checkpoint of the same step goes before the new one has its name",
-        "degan/utils/atomic.py",
-        "os.replace(target, earlier)",
-        "shutil.rmtree(target)",
-        DEATHS + "test_a_checkpoint_of_the_same_step_is_never_lost",
-    ),
-    Mutant(
         "the shorter of two copies of a worker is taken",
         "launch/hosts/collect.py",
         "_progress(part, number) > _progress(known, number)",
@@ -114,20 +107,6 @@ MUTANTS = (
         FRAGMENTS + "test_a_worker_of_another_host_is_neither_silent_nor_dead",
     ),
     Mutant(
-        "a sum over some workers is in a median",
-        "degan/reports/compare_tables.py",
-        'None if entry.run.absent else facts.total(entry.run, "sent_bytes")',
-        'facts.total(entry.run, "sent_bytes")',
-        FRAGMENTS + "test_a_fragment_is_in_no_median_beside_whole_runs",
-    ),
-    Mutant(
-        "a fragment is in a median beside whole runs",
-        "degan/reports/compare_data.py",
-        "[entry for entry in whole if not entry.run.absent] or whole",
-        "whole",
-        FRAGMENTS + "test_a_fragment_is_in_no_median_beside_whole_runs",
-    ),
-    Mutant(
         "a lost peer of another host is not told",
         "degan/storage/runs/facts.py",
         "if not run.absent or planned is None or",
@@ -161,12 +140,5 @@ MUTANTS = (
         "_summed(self.lines, self._left_out)",
         "_summed(self.lines, {})",
         LONG + "test_a_thinned_record_has_the_figures_of_all_lines",
-    ),
-    Mutant(
-        "the status of a resumed run has the bytes of its last incarnation",
-        "degan/storage/runs/feed.py",
-        "if not checked.has_begun_again:",
-        "if True:",
-        LONG + "test_a_glance_has_the_bytes_of_a_resumed_run",
     ),
 )

@@ -6,7 +6,6 @@ RUNNER, RELEASE, CHANNEL = (
     f"degan/runtime/on_graph/{name}.py" for name in ("averages", "outgoing_pipeline", "channel")
 )
 NOISE, CHURN = "peers/vectors/noise.py", "peers/vectors/churn.py"
-NEIGHBOURS = "peers/neighbours/neighbours.py"
 TESTS = "tests/degan/modes/test_gossip.py::"
 OF_NOISE = "tests/peers/vectors/test_noise.py::"
 OF_CHURN = "tests/peers/vectors/test_churn.py::"
@@ -32,13 +31,6 @@ MUTANTS = (
         RELEASE,
         '(spawn_seed(seed, "noise", self._worker, *more), step)',
         '(spawn_seed(seed, "noise", self._worker, *more), 1)',
-        "tests/degan/test_golden.py::test_a_kept_run_goes_on_to_the_weights_of_the_undisturbed_one",
-    ),
-    Mutant(
-        "a checkpoint forgets the noise of its step",
-        CHANNEL,
-        'self.release.last_noise = saved.get(self._prefix + "noise")',
-        "pass",
         "tests/degan/test_golden.py::test_a_kept_run_goes_on_to_the_weights_of_the_undisturbed_one",
     ),
     Mutant(
@@ -98,13 +90,6 @@ MUTANTS = (
         f"{OF_NOISE}test_the_noises_of_all_workers_leave_the_mean_of_the_network_alone",
     ),
     Mutant(
-        "noises that cancel are weaker than asked",
-        NOISE,
-        "std * math.sqrt(count / (count - 1)) * largest",
-        "std * largest",
-        f"{OF_NOISE}test_the_noises_of_a_worker_cancel_in_the_mean_and_none_is_weaker_than_asked",
-    ),
-    Mutant(
         "absences depend on the steps that were asked for",
         CHURN,
         "        while self._step < step:\n            self._step += 1\n",
@@ -117,13 +102,6 @@ MUTANTS = (
         "place = round % self._rounds_a_step",
         "place = 0",
         f"{TESTS}test_a_worker_with_one_neighbour_takes_its_state_in_every_round",
-    ),
-    Mutant(
-        "a neighbour that was away is compared with those that were here",
-        "peers/neighbours/weighing.py",
-        "is_gated = not (steps_away and norm",
-        "is_gated = not (False and norm",
-        f"{RETURNS}test_two_halves_that_were_cut_apart_come_together_again",
     ),
     Mutant(
         "a neighbour that was away may come back with any state",

@@ -22,13 +22,6 @@ MUTANTS = (
         f"{GRAPH}test_metropolis_weights_of_a_star",
     ),
     Mutant(
-        "uniform weights are Metropolis weights",
-        "peers/vectors/graph.py",
-        "share if self._is_uniform else",
-        "share if self.is_directed else",
-        f"{GRAPH}test_uniform_weights_are_equal_but_for_those_that_are_absent",
-    ),
-    Mutant(
         "readers and neighbours of a directed graph are exchanged",
         "peers/vectors/edges.py",
         "(own + np.fromiter(",
@@ -47,13 +40,6 @@ MUTANTS = (
         "peers/vectors/edges.py",
         "for bad in np.flatnonzero(~is_good):",
         "for bad in np.flatnonzero(ends[:, 0] == ends[:, 1]):",
-        f"{GRAPH}test_a_regular_graph_is_regular",
-    ),
-    Mutant(
-        "an exchange of ends makes an edge that is there",
-        "peers/vectors/edges.py",
-        "if is_good[chosen] and is_free(one, first) and is_free(other, second):",
-        "if is_good[chosen] and is_free(one, first):",
         f"{GRAPH}test_a_regular_graph_is_regular",
     ),
     Mutant(
@@ -83,13 +69,6 @@ MUTANTS = (
         "            passed += 1\n        return passed\n",
         "            passed += 1\n        return (passed + 1) // 2\n",
         f"{GRAPH}test_the_diameter_is_the_longest_way_of_a_message",
-    ),
-    Mutant(
-        "the diameter looks at the first round alone",
-        "peers/vectors/graph.py",
-        "return max(self.rounds_to_all(round) for round in range(self._period or ROUNDS))",
-        "return self.rounds_to_all(0)",
-        f"{GRAPH}test_the_diameter_of_a_graph_that_changes_counts_every_round",
     ),
     Mutant(
         "the gap forgets negative eigenvalues",

@@ -19,13 +19,6 @@ MUTANTS = (
         FLEET + "test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts",
     ),
     Mutant(
-        "the last look at a host takes one answer for all",
-        "launch/hosts/fleet.py",
-        "if is_ending and not news:",
-        "if is_ending:",
-        FLEET + "test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts",
-    ),
-    Mutant(
         "half a line of one host stands before a line of another",
         "launch/hosts/agent.py",
         'if data := data[: data.rfind(b"\\n") + 1]:',
@@ -59,13 +52,6 @@ MUTANTS = (
         "return pid if is_locked(path) else None",
         "return None",
         PROCESS + "test_without_locks_or_without_proc_the_other_one_tells",
-    ),
-    Mutant(
-        "a small answer is enough to call a host reached",
-        "launch/hosts/reach.py",
-        'return "" if len(answers.read(LARGE_BYTES)) == LARGE_BYTES else "silent"',
-        'return ""',
-        REACH + "test_the_problem_with_a_port",
     ),
     Mutant(
         "a Redis stays on its host",

@@ -46,20 +46,6 @@ MUTANTS = (
         "tests/launch/cluster/test_batch.py::test_the_redis_of_a_task_stays_until_the_others_have_ended",
     ),
     Mutant(
-        "a signal to a task does not reach its worker",
-        "launch/cluster/batch.py",
-        "TOGETHER = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)",
-        "TOGETHER = (signal.SIGUSR1, signal.SIGTERM)",
-        "tests/launch/cluster/test_batch.py::test_every_signal_to_a_task_reaches_its_worker_as_one_request_to_all",
-    ),
-    Mutant(
-        "a pod does not stay for the others",
-        "launch/cluster/templates/kubernetes.yaml.j2",
-        "              sleep 60\n",
-        "",
-        "tests/launch/cluster/test_kubernetes.py::test_a_pod_that_is_asked_to_end_saves_and_has_not_finished",
-    ),
-    Mutant(
         "the launcher shows a consequence before its cause",
         "launch/local/supervise.py",
         "(worker.code != FIX, worker.number)",

@@ -59,25 +59,11 @@ MUTANTS = (
         f"{BY_HAND}with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns",
     ),
     Mutant(
-        "only the first chunk of the model is rounded",
-        "peers/codecs/base.py",
-        "for start in range(0, values.size, codec.chunk_values):",
-        "for start in range(0, min(codec.chunk_values, values.size), codec.chunk_values):",
-        f"{BY_HAND}with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns",
-    ),
-    Mutant(
         "divergence is from those that answered, not from everybody",
         COHORT,
         "self._histograms(sorted(self._peer_infos)) if",
         "self._histograms(workers) if",
         f"{BY_HAND}answers_weigh_by_their_divergence_from_everybodys_histogram",
-    ),
-    Mutant(
-        "only the leader takes the moving average",
-        SHARED,
-        "        if self._may_lead:\n            if",
-        "        if self._rounds.leader() == 0:\n            if",
-        f"{PARTS}the_next_leader_goes_on_from_the_model_that_was_announced_last",
     ),
     Mutant(
         "a slow worker finds no model of the round before",

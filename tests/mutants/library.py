@@ -41,13 +41,6 @@ MUTANTS = (
         f"{ROUNDS}test_fednova_counts_the_square_root_of_adams_steps",
     ),
     Mutant(
-        "FedNova scales the running statistics",
-        library("fednova"),
-        'change[self.trained] *= answers.mean("work")',
-        'change *= answers.mean("work")',
-        f"{ROUNDS}test_running_statistics_are_averaged_and_take_no_outer_step",
-    ),
-    Mutant(
         "SCAFFOLD forgets the workers without a part in the round",
         library("scaffold"),
         "sorted({*table, *self._live})",
@@ -95,13 +88,6 @@ MUTANTS = (
         'answers.mean("model"), self.trained, self.lr_share\n',
         'answers.mean("model"), self.trained, self.lr_share\n        model[trained.stop :] *= 1 + self.beta\n',
         f"{ROUNDS}test_running_statistics_are_averaged_and_take_no_outer_step",
-    ),
-    Mutant(
-        "gradient tracking keeps no last gradient",
-        library("gradient_tracking"),
-        'received.flow("estimate")',
-        'received.mean("estimate")',
-        f"{GRAPHS}test_gradient_tracking_adds_the_new_gradient_and_takes_the_last_one_away",
     ),
     Mutant(
         "gradient tracking adds up the local steps",

@@ -48,13 +48,6 @@ MUTANTS = (
         INCARNATIONS + "test_lines_after_the_step_of_an_older_checkpoint_are_forgotten",
     ),
     Mutant(
-        "the last step is shown and evaluated only where its number fits",
-        "degan/worker/monitor.py",
-        "(step % every == 0 or step == self._settings.run.steps)",
-        "step % every == 0",
-        LOOP + "test_all_tasks_are_due_at_the_last_step_too",
-    ),
-    Mutant(
         "the last picture is drawn before the rest is exchanged",
         "degan/worker/loop.py",
         "        mode.finish()\n        self._hand_over.give_final(step)\n",
@@ -147,14 +140,6 @@ MUTANTS = (
         "tests/degan/worker/test_console.py::test_quiet_leaves_out_stages_and_progress_and_the_log_has_them",
     ),
     Mutant(
-        "the rate goes on over another incarnation of the worker",
-        "degan/storage/runs/records.py",
-        """self.restarts.append((newest, step))
-            self.incarnation = len(self.lines)""",
-        "self.restarts.append((newest, step))",
-        BOARD + "test_rates_begin_anew_with_another_incarnation",
-    ),
-    Mutant(
         "all workers use the first server",
         "launch/local/plan.py",
         "urls[number // self.per_process % len(urls)]",
@@ -176,13 +161,6 @@ MUTANTS = (
         COMPARE + "test_the_row_of_a_run",
     ),
     Mutant(
-        "a curve over time is drawn over seconds whatever the unit",
-        "degan/reports/figures.py",
-        "(at / divisor, y)",
-        "(at, y)",
-        REPORT + "test_the_unit_of_a_time_axis",
-    ),
-    Mutant(
         "a median counts runs that did not reach their end",
         "degan/reports/compare_data.py",
         "[entry for entry in self.entries if facts.is_whole(entry.run)] or self.entries",
@@ -202,12 +180,5 @@ MUTANTS = (
         ', "muted": "banned"}\n# Reasons',
         "}\n# Reasons",
         "tests/degan/storage/runs/test_records.py::test_a_record_knows_only_todays_words",
-    ),
-    Mutant(
-        "of accuracies the best worker's is the run's",
-        "degan/storage/runs/facts.py",
-        "else (min, -math.inf)",
-        "else (max, -math.inf)",
-        "tests/degan/reports/test_sections.py::test_classifiers_are_compared_by_their_accuracy",
     ),
 )

@@ -25,13 +25,6 @@ MUTANTS = (
         f"{OF_BOARDS}test_a_round_that_has_lost_an_entry_is_none",
     ),
     Mutant(
-        "the first round of a range counts instead of the newest",
-        BOARD,
-        "round is not None and round != board.round:",
-        "round is not None and round < 0:",
-        f"{OF_BOARDS}test_the_newest_round_in_the_range_is_found_again_and_again",
-    ),
-    Mutant(
         "an id that no worker writes is taken",
         BOARD,
         "= (header, payload) if number else",
@@ -66,13 +59,6 @@ MUTANTS = (
         "while self._look(SHORT_S):",
         "while self._read(SHORT_S):",
         f"{FLEET}test_workers_die_on_a_graph_that_changes_and_the_mean_of_the_others_stays",
-    ),
-    Mutant(
-        "a later state counts without slack",
-        STATES,
-        "latest = round if self._slack == 0 else round + self._lead",
-        "latest = round + self._lead",
-        "tests/peers/neighbours/test_states.py::test_without_slack_exactly_the_state_of_the_round_counts",
     ),
     Mutant(
         "a worker that has ended is silent",

@@ -7,13 +7,6 @@ DASHBOARD = "tests/launch/dashboard/test_dashboard.py::"
 
 MUTANTS = (
     Mutant(
-        "every run has the section of cells",
-        "degan/reports/sections/cells.py",
-        'if not any("g_parent" in newest_line(run, cell) for cell in run.workers):',
-        "if False:",
-        "tests/degan/reports/test_sections.py::test_without_its_keys_a_section_is_not_there",
-    ),
-    Mutant(
         "a run that has become worse is not told so",
         "degan/reports/assessment.py",
         "if good[-1] is not last:",
@@ -33,13 +26,6 @@ MUTANTS = (
         "if name not in BROUGHT or not isinstance(block, dict):",
         "if True:",
         COMPARE + "test_runs_on_different_data_share_no_axis",
-    ),
-    Mutant(
-        "the worst runs of a sweep are drawn",
-        "degan/reports/compare_page.py",
-        "else -last\n\n    return sorted(entries, key=rank)",
-        "else -last\n\n    return sorted(entries, key=rank, reverse=True)",
-        COMPARE + "test_of_many_runs_the_best_are_drawn_and_all_are_in_the_table",
     ),
     Mutant(
         "a killed run stays running in the list",

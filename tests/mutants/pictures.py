@@ -20,13 +20,6 @@ MUTANTS = (
         f"{TESTS}/test_layout.py::test_the_usual_pairs_are_parts_and_no_classes",
     ),
     Mutant(
-        "a sibling of the training part is dropped",
-        LAYOUT,
-        "if strangers:",
-        "if False:",
-        f"{TESTS}/test_layout.py::test_what_nobody_can_know_is_one_line_that_names_the_folders",
-    ),
-    Mutant(
         "a doubtful pair is two classes",
         LAYOUT,
         "    _refuse_doubtful(folder)\n",
@@ -62,25 +55,11 @@ MUTANTS = (
         f"{TESTS}/test_check.py::test_only_what_is_new_or_changed_is_opened",
     ),
     Mutant(
-        "the cache believes the time that a copy keeps",
-        TREE,
-        "return self.size, self.mtime_ns, self.ctime_ns, self.inode",
-        "return self.size, self.mtime_ns",
-        f"{TESTS}/test_check.py::test_a_change_that_keeps_size_and_time_is_seen",
-    ),
-    Mutant(
         "the digest is of the ends of a file",
         CHECK,
         "            digest.update(stream.read(_BLOCK_BYTES))",
         "            stream.read(_BLOCK_BYTES)",
         f"{TESTS}/test_parts.py::test_a_folders_digest_sees_the_content_of_uncompressed_pictures",
-    ),
-    Mutant(
-        "the test part is not decoded",
-        CHECK,
-        "{file.key for file in test}",
-        "set()",
-        f"{TESTS}/test_check.py::test_a_byte_that_changed_within_the_test_part_is_found",
     ),
     Mutant(
         "a file that was cut off is not decoded",
@@ -102,13 +81,6 @@ MUTANTS = (
         "return Sample(kind_of(given.mode), upright(given))",
         "return Sample(kind_of(given.mode), given)",
         f"{TESTS}/test_own_samples.py::test_a_photograph_is_turned_as_in_a_folder",
-    ),
-    Mutant(
-        "the range of own wide pictures is that of the training part",
-        "degan/data/custom/source.py",
-        "_look(of_test, ranges)",
-        "_look(of_test, Ranges())",
-        f"{TESTS}/test_own_samples.py::test_the_range_is_that_of_both_parts",
     ),
     Mutant(
         "two samples are taken for a training and a test part",

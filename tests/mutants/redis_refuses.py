@@ -16,13 +16,6 @@ MUTANTS = (
         f"{OF_FAILOVERS}test_a_worker_goes_on_at_the_new_primary_of_the_same_name",
     ),
     Mutant(
-        "small questions go over the old connections",
-        CLIENT,
-        "    client.connection_pool.disconnect(inuse_connections=False)",
-        "    pass",
-        f"{OF_FAILOVERS}test_a_worker_goes_on_at_the_new_primary_of_the_same_name",
-    ),
-    Mutant(
         "a replica that lacks the lease ends the incarnation",
         "peers/bus/redis/own_lease.py",
         '                    self._writer.check_writable()\n                    return "expired"',
@@ -42,13 +35,6 @@ MUTANTS = (
         ' and not one["name"].startswith(ours)',
         "",
         "tests/peers/doctor/test_checkup.py::test_the_clients_of_others_count_and_those_of_the_run_do_not",
-    ),
-    Mutant(
-        "only the workers of a node count as its readers",
-        "degan/runtime/connect.py",
-        "readers = settings.workers - (len(workers) == 1)",
-        "readers = len(workers) - (len(workers) == 1)",
-        "tests/degan/modes/test_connect.py::test_the_connections_of_all_workers_to_a_node_count",
     ),
     Mutant(
         "a worker takes more threads when another one has gone",

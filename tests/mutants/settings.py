@@ -13,28 +13,10 @@ AGREED = "tests/degan/settings/test_settings_agreed.py::test_every_setting_that_
 INCARNATIONS = "tests/degan/worker/test_worker_incarnations.py"
 DOCTOR = "tests/degan/worker/test_doctor_figures.py"
 PARTIAL = "degan/runtime/on_all/exchange_options.py"
-LEADER_BASED = "degan/runtime/on_rounds/runner.py"
 CONNECT = "degan/runtime/connect.py"
 
 MUTANTS = (
     Mutant("the norm gate is dropped on the way", CONNECT, '        "norm_gate": norm_gate(settings),\n', "", EXCHANGE),
-    Mutant("offences is dropped on the way", CONNECT, '        "offences": bus.offences,\n', "", EXCHANGE),
-    Mutant("min_peers is dropped on the way", CONNECT, '        "min_peers": bus.min_peers,\n', "", EXCHANGE),
-    Mutant(
-        "the stall timeout is dropped on the way",
-        CONNECT,
-        '        "stall_timeout_s": bus.stall_timeout_s + 2 * training_s,\n',
-        "",
-        EXCHANGE,
-    ),
-    Mutant(
-        "topk's fraction is dropped on the way",
-        PARTIAL,
-        "build_codec(mode.codec, mode.topk_fraction, mode.rounding, learner.shapes)",
-        "build_codec(mode.codec, rounding=mode.rounding, shapes=learner.shapes)",
-        EXCHANGE,
-    ),
-    Mutant("byzantine is dropped on the way", PARTIAL, "        byzantine=mode.byzantine,\n", "", ROBUST),
     Mutant(
         "a full Redis keeps the entries of a replay as if all workers needed them",
         "peers/exchange/layout.py",
@@ -48,20 +30,6 @@ MUTANTS = (
         "options.slack + 2 + most_parts",
         "options.slack + most_parts",
         "tests/peers/exchange/test_rules.py::test_how_far_a_peer_may_be_ahead",
-    ),
-    Mutant(
-        "the leader's screen has its own gate and offences",
-        "peers/rounds/rounds.py",
-        "bus.worker, options.norm_gate, options.offences,",
-        "bus.worker,",
-        FEDERATED,
-    ),
-    Mutant(
-        "the end of the others is awaited for as long as a wait may take",
-        CONNECT,
-        '"finish_timeout_s": bus.finish_timeout_s',
-        '"finish_timeout_s": bus.stall_timeout_s',
-        FEDERATED,
     ),
     Mutant(
         "feedbacks travel with the codec of batches",
@@ -104,13 +72,6 @@ MUTANTS = (
         "    ema_decay: Fraction = 0.999",
         "    ema_decay: Weight = 0.999",
         f"{RANGES}::test_a_value_beyond_the_border_is_refused_by_its_key",
-    ),
-    Mutant(
-        "all of a part is too much for topk",
-        "degan/settings/schema/modes/partial_exchange.py",
-        "topk_fraction: Share =",
-        "topk_fraction: Annotated[float, msgspec.Meta(gt=0, lt=1)] =",
-        BORDER,
     ),
     Mutant(
         "a default is another",

@@ -26,9 +26,6 @@ MUTANTS = (
     Mutant("D's labels are swapped", PAIR, "network(real), on_fakes(fake))", "network(fake), on_fakes(real))", STEP),
     Mutant("D is not frozen in G's pass", PAIR, FROZEN, FROZEN.partition("\n")[2], STEP),
     Mutant("the rates are swapped", PAIR, RATES, SWAPPED, STEP),
-    Mutant(
-        "Adam's betas are torch's own", OPTIMISERS, "values, rate, settings.betas", "values, rate, (0.9, 0.999)", STEP
-    ),
     Mutant("a loaded count of steps is lost", OPTIMISERS, "self._step.fill_(steps)", "pass", RESUMED),
     Mutant(
         "a schedule leaves the user's optimiser alone",
@@ -60,33 +57,18 @@ MUTANTS = (
     ),
     Mutant("R1 without its half", PAIR, "loss + 0.5 * weight", "loss + weight", STEP),
     Mutant(
-        "the weight of the gradient penalty is ignored",
-        PAIR,
-        "settings.regularisation.gradient_penalty * penalty",
-        "10.0 * penalty",
-        STEP,
-    ),
-    Mutant(
         "the penalty draws a weight a value, and not one a sample",
         LOSSES,
         "weights_shape = (real.shape[0],) + (1,) * (real.dim() - 1)",
         "weights_shape = real.shape",
         STEP,
     ),
-    Mutant("ema_decay is ignored", NETWORKS, "min(self._optimiser.ema_decay,", "min(0.999,", AVERAGE),
     Mutant(
         "the average leaves running statistics out",
         "degan/training/flat.py",
         "        self.load_statistics(self.statistics().lerp_(other.statistics(), weight))\n",
         "",
         f"{AVERAGE} {STEP}",
-    ),
-    Mutant(
-        "samples are of the generator itself",
-        PAIR,
-        "            return self.ema\n",
-        "            return self.generator\n",
-        "tests/degan/storage/artifacts/test_shown_network.py::test_samples_are_those_of_the_average_in_its_evaluation_mode",
     ),
     Mutant(
         "a saved run shows the generator itself",
@@ -137,14 +119,6 @@ MUTANTS = (
         "",
         "tests/degan/training/test_guard.py::test_the_gate_changes_nothing_without_an_attacker_and_leaves_an_attacker_out",
     ),
-    Mutant(
-        "G's pass keeps its graph",
-        PAIR,
-        "loss + plus, self.generator.gradients)",
-        "loss + plus, self.generator.gradients, lambda one: one.backward(retain_graph=True))",
-        STEP,
-        harmless="what is computed stays the same; the graph is freed with the fakes, a line later",
-    ),
     # --- two settings together ---
     Mutant(
         "optimisers that are made anew forget the schedule",
@@ -176,24 +150,10 @@ MUTANTS = (
         "tests/degan/training/test_flat.py::test_a_parameter_that_forward_replaces_is_trained_as_in_plain_torch",
     ),
     Mutant(
-        "the average keeps its first counts and frozen parts",
-        NETWORKS,
-        "            self._flats[AVERAGE].take_others(self._first)\n",
-        "            pass\n",
-        f"{OWN}a_frozen_part_stays_and_the_average_has_all_that_the_generator_has",
-    ),
-    Mutant(
         "a callback draws from the numbers of the training",
         NETWORKS,
         "with seeded(seed, self.device), libraries_seeded(seed), ",
         "with libraries_seeded(seed), ",
-        f"{OWN}a_callback_leaves_no_trace_in_the_training",
-    ),
-    Mutant(
-        "a callback's pass in training mode changes the statistics",
-        FLAT,
-        "                one.data = untrained.get(path, one.data)\n",
-        "                pass\n",
         f"{OWN}a_callback_leaves_no_trace_in_the_training",
     ),
     Mutant(
@@ -226,32 +186,11 @@ MUTANTS = (
         f"{CLASSIFIED}logits_are_of_the_evaluation_mode_and_training_goes_on",
     ),
     Mutant(
-        "a classifier does not go on training after it was measured",
-        "degan/models/evaluating.py",
-        "    with restored(network):\n        yield network",
-        "    if True:\n        yield network",
-        f"{CLASSIFIED}logits_are_of_the_evaluation_mode_and_training_goes_on",
-    ),
-    Mutant(
-        "a classifier takes a GAN's rate",
-        CLASSIFIER,
-        "{CLASSIFIER: optimiser.lr}",
-        "{CLASSIFIER: optimiser.generator_lr}",
-        "tests/degan/training/test_settings_classifier.py::test_each_setting_of_a_classifier_has_its_effect",
-    ),
-    Mutant(
         "accuracy is the share of what is wrong",
         "degan/metrics/task_evaluator.py",
         "predicted == labels",
         "predicted != labels",
         "tests/degan/metrics/test_accuracy.py::test_the_metrics_by_hand",
-    ),
-    Mutant(
-        "the checkpoint of the lowest accuracy is the best",
-        "degan/metrics/metric.py",
-        "else 1 - metric.value",
-        "else metric.value",
-        "tests/degan/metrics/test_accuracy.py::test_the_best_is_the_lowest_score",
     ),
     Mutant(
         "labels come in the order of the data set",

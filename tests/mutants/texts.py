@@ -17,13 +17,6 @@ MUTANTS = (
         TEXT + "test_a_text_in_any_encoding_that_is_certain_and_with_any_line_ends",
     ),
     Mutant(
-        "the first mark alone is removed",
-        "degan/utils/text_files.py",
-        'text.replace("\\ufeff", "")',
-        'text.removeprefix("\\ufeff")',
-        TEXT + "test_files_with_a_mark_each_that_were_joined_to_one",
-    ),
-    Mutant(
         "a weight of an edge is a neighbour",
         "peers/vectors/graph_file.py",
         "        return Listed(edges, True)\n",

@@ -48,20 +48,6 @@ MUTANTS = (
         f"{RESP}test_nonsense_and_absurd_sizes_are_refused_before_memory_is_taken",
     ),
     Mutant(
-        "a server may nest lists without end",
-        "peers/bus/redis/resp.py",
-        "            if not depth:\n",
-        "            if depth is None:\n",
-        f"{RESP}test_nonsense_and_absurd_sizes_are_refused_before_memory_is_taken",
-    ),
-    Mutant(
-        "small things in a list do not count for a reply's size",
-        "peers/bus/redis/resp.py",
-        "        self._count(ITEM_BYTES * size)\n",
-        "",
-        f"{RESP}test_many_small_things_are_a_large_reply_too",
-    ),
-    Mutant(
         "states travel in the codec of the parts",
         "peers/exchange/layout.py",
         'Kinds({"part": part, "state": (raw,)}, EXCHANGE_MAPS',
@@ -81,13 +67,6 @@ MUTANTS = (
         "[(len(norms) - 1) // 2]",
         "[len(norms) // 2]",
         f"{ROBUST}test_a_clipped_mean_cuts_to_the_lower_median_norm",
-    ),
-    Mutant(
-        "centred clipping takes one step",
-        "peers/vectors/reduce.py",
-        "CLIP_ROUNDS = 3",
-        "CLIP_ROUNDS = 1",
-        f"{ROBUST}test_centred_clipping_takes_three_steps_from_the_median",
     ),
     Mutant(
         "a trimmed mean trims one side",

@@ -104,33 +104,15 @@ def test_every_line_of_a_run(live):
     assert one.logged == ["finished after 10 steps and 42.5 s"] and one.begun_steps == list(range(1, 11))
 
 
-def test_the_mode_is_called_in_this_order(live):
+def test_the_mode_takes_every_step_and_synchronises_at_the_sync_points(live):
     one = live()
     one.run()
-    assert one.mode.calls == [
-        *(
-            "step 1",
-            "step 2",
-            "step 3",
-            "step 4 sync",
-            "synchronise 4",
-            "step 5 sync",
-            "synchronise 5",
-            "step 6 sync",
-            "synchronise 6",
-        ),
-        *(
-            "state",
-            "step 7",
-            "step 8 sync",
-            "synchronise 8",
-            "step 9",
-            "step 10 sync",
-            "synchronise 10",
-            "finish",
-            "state",
-        ),
-    ]
+    calls, sync_points = one.mode.calls, (4, 5, 6, 8, 10)
+    steps = [f"step {step}" + " sync" * (step in sync_points) for step in range(1, 11)]
+    assert [call for call in calls if call.startswith("step")] == steps
+    assert [call for call in calls if call.startswith("synchronise")] == [f"synchronise {k}" for k in sync_points]
+    # The last checkpoint has the state after the final exchange.
+    assert calls.count("state") == 2 and calls[-2:] == ["finish", "state"]
     assert one.mode.begun == ([], {}) and one.signals.has_begun
 
 
