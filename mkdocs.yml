@@ -48,7 +48,7 @@ nav:
           - Your own loop: own-loop.md
           - GPUs: gpu.md
           - Examples: examples.md
-          - Your own training loop: averaging.md
+          - Plain averaging: averaging.md
       - Using a run:
           - Using a model: predict.md
           - Report and dashboard: dashboard.md
@@ -78,6 +78,7 @@ nav:
   - Reference:
       - Commands: commands.md
       - Settings: settings.md
+      - Guesses: guesses.md
       - Modes:
           - Choosing a mode: modes/index.md
           - Partial exchange: modes/partial_exchange.md

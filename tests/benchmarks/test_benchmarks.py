@@ -69,7 +69,7 @@ def test_the_tables_of_the_modes_are_those_of_their_runs():
     results = [
         json.loads(line) for line in (ROOT / "benchmarks" / "results" / "together.jsonl").read_text().splitlines()
     ]
-    for data, page in (("blood", "docs/together.md"), ("cifar10", "benchmarks/README.md")):
+    for data, page in (("blood", "docs/results.md"), ("cifar10", "benchmarks/README.md")):
         assert together.table(results, data) in (ROOT / page).read_text(encoding="utf-8")
 
 
