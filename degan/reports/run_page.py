@@ -12,7 +12,6 @@ from pathlib import Path
 
 from markupsafe import Markup
 
-from degan.reports import study_table
 from degan.reports.blocks import Block
 from degan.reports.page import html_of, render, write_page
 from degan.reports.sections import (
@@ -26,20 +25,27 @@ from degan.reports.sections import (
     privacy,
     samples,
     settings,
-    sites,
     status,
     students,
     verdict,
     workers,
 )
+from degan.reports.study import page as study
+from degan.reports.study.results import Results
 from degan.reports.text import dotted, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import Run, changed_s, read_run
 
+
+def _of_study(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
+    """A section that only the organiser's folder has."""
+    return lambda run: [] if (results := Results.of(run)) is None else section(results)
+
+
 SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     # The first screen.
     "state": status.line,
-    "sites": sites.table,
+    **{name: _of_study(section) for name, section in study.SECTIONS.items()},
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "samples": samples.film,
@@ -65,14 +71,8 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
 
 
 def study_page(run: Run) -> str:
-    """The report of a study's leader, whose folder has only the last values of each site."""
-    sections = {
-        "sites": sites.table,
-        "study": sites.provenance,
-        "privacy": privacy.hidden,
-        "settings": settings.section,
-    }
-    parts = {name: html_of(section(run)) for name, section in sections.items()}
+    """The organiser's report. It omits the sections on statistics, of which this folder has only the last line."""
+    parts = parts_of(run, [*study.SECTIONS, "privacy", "settings"])
     moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(changed_s(run.folder)))
     return render(
         "report.html", title=run.name, command="degan report", subtitle=dotted(subtitle(run), moment), parts=parts
@@ -132,9 +132,9 @@ def write_report(run: Path, shows_reals: bool = False) -> Path:
     """
     path = Path(run) / "report.html"
     found = read_run(Path(run))
-    if found.study is None or found.experiment is None:
+    if (results := Results.of(found)) is None:
         write_page(path, run_page(found, shows_reals))
     else:
-        study_table.of(found.study, found, found.experiment).write(found.folder)
+        study.write_files(results)
         write_page(path, study_page(found))
     return path

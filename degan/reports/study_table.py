@@ -6,17 +6,16 @@ import csv
 import io
 import re
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 
 from degan.reports import text, verdict_text
 from degan.settings import Experiment
-from degan.settings.schema.modes import InRounds
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import facts, metrics, outgoing
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.records import Records, whole
 from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, Site, Study, final_step, vote
@@ -28,6 +27,9 @@ MOST_METRICS = 3
 UNKNOWN = "-"
 _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
 _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"} | {char: f"\\{char}" for char in "&%$#_{}"}
+
+
+PlainRow: TypeAlias = Mapping[str, float | str | None]
 
 
 class Value(NamedTuple):
@@ -49,19 +51,16 @@ class StudyTable:
         return [[row[title].text if title in row else UNKNOWN for title in self.head] for row in self.rows]
 
     def markdown(self) -> str:
-        def escaped(cell: str) -> str:
-            return re.sub(r"([\\`*_\[\]<>|&])", r"\\\1", _printable(cell))
-
-        table = [list(map(escaped, row)) for row in (self.head, *self.texts())]
+        table = [list(map(as_markdown, row)) for row in (self.head, *self.texts())]
         widths = [max(3, *map(len, column)) for column in zip(*table, strict=True)]
         rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
         padded = [[first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])] for first, *rest in table]
         lines = [f"| {' | '.join(row)} |" for row in (padded[0], rule, *padded[1:])]
-        return "\n".join([*lines, "", escaped(self.caption), ""])
+        return "\n".join([*lines, "", as_markdown(self.caption), ""])
 
     def latex(self) -> str:
         def escaped(cell: str) -> str:
-            plain = "".join(_LATEX.get(char, char) for char in _printable(cell))
+            plain = "".join(_LATEX.get(char, char) for char in printable(cell))
             return re.sub(r"(?<![\w-])-(?=\d)", "$-$", plain)
 
         head, *rows = (" & ".join(map(escaped, row)) + r" \\" for row in (self.head, *self.texts()))
@@ -81,12 +80,7 @@ class StudyTable:
 
     def csv(self) -> str:
         cells = [[row[title] for title in self.head if title in row] for row in self.rows]
-        rows = [{_inert(name): _inert(value) for cell in row for name, value in cell.plain.items()} for row in cells]
-        file = io.StringIO()
-        writer = csv.DictWriter(file, list({name: None for row in rows for name in row}), lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
-        return file.getvalue()
+        return as_csv([{name: value for cell in row for name, value in cell.plain.items()} for row in cells])
 
     def write(self, folder: Path) -> None:
         """Write `FILES`. Raises OSError."""
@@ -111,11 +105,14 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     names = names[:MOST_METRICS]
 
     last, best = final_step(study.sites, settings), vote(study.sites, BEST).step
-    unit = "round" if isinstance(settings.mode, InRounds) else "step"
+    unit = settings.unit
+
+    sends_report = settings.security.study is None or outgoing.is_sent(settings, "report")
 
     rows = []
     for site in study.sites:
-        row = _of_site(site, unit, last) | (_of_metrics(records, names, site) if site in counted else {})
+        row = _of_site(site, unit, last, sends_report)
+        row |= _of_metrics(records, names, site) if site in counted else {}
         verdict = verdicts.get(site.name)
         row |= _compared(verdict.overall) if verdict and verdict.overall else {}
         rows.append(row | (_at_best(records, site, unit, best) if site in counted and best not in (None, last) else {}))
@@ -124,22 +121,23 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         if verdict and verdict.unseen:
             rows.append(_named(f"{site.name}, unseen classes") | _compared(verdict.unseen))
         if verdict and verdict.personal and verdict.personal.gain:
-            title = f"{site.name}, personal model ({_printable(verdict.personal.chosen)})"
+            title = f"{site.name}, personal model ({printable(verdict.personal.chosen)})"
             rows.append(_named(title) | _compared(verdict.personal.gain))
     if len(judged) > 1:
         rows.append(_named(f"mean of {len(judged)} sites") | _mean(judged))
 
     # The order of the columns is that of the fullest row.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
-    if all(site.state == "finished" for site in study.sites):
+    if all(site.state == "finished" for site in study.sites) and sends_report and len(head) > 2:
         head.remove("state")
     awaited = [site.name for site in study.sites if site.state == "finished" and site.name not in verdicts]
+    protection = protected_by(settings)
     notes = [
         f"The sites of the study {settings.name}.",
         "Each is tested on its own data, whose classes may differ from the others'." if names or judged else "",
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
-        verdict_text.method(verdicts).replace("worker", "site"),
+        verdict_text.method(verdicts, "site"),
         "In the row of a personal model, together is that model, on the site's own data."
         if any(one.personal and one.personal.gain for one in verdicts.values())
         else "",
@@ -152,9 +150,19 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         *(f"{note}." for note in facts.basis_notes(records)),
         *(f"No verdict for {name}: {verdict.why_not}." for name, verdict in verdicts.items() if verdict.why_not),
         f"No verdict has come from {', '.join(awaited)} so far." if awaited and settings.run.share_verdict else "",
+        f"Under {protection}, metrics are not shared; each site's own report has them." if protection else "",
         *_cautions(study),
     ]
     return StudyTable(rows, head, " ".join(filter(None, notes)))
+
+
+def protected_by(settings: Experiment) -> str:
+    """The protection under which no metric leaves a site; "" if there is none."""
+    if settings.has_epsilon:
+        return "differential privacy (privacy.epsilon)"
+    if settings.privacy.has_secure_sum:
+        return "the secure sum (privacy.secure_sum)"
+    return "mode.noise" if outgoing.has_noise(settings) else ""
 
 
 def _cautions(study: Study) -> list[str]:
@@ -189,7 +197,7 @@ def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[
     return {f"best {unit}": Value(shown, {f"best_{unit}": value})}
 
 
-def _of_site(site: Site, unit: str, last: int) -> dict[str, Value]:
+def _of_site(site: Site, unit: str, last: int, sends_report: bool) -> dict[str, Value]:
     report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
     row = _named(site.name) | {"state": Value(site.state + where, {"state": site.state, "step": site.step})}
@@ -197,6 +205,8 @@ def _of_site(site: Site, unit: str, last: int) -> dict[str, Value]:
         row["training samples"] = Value(text.count(report.samples), {"training_samples": report.samples})
     if report and report.step >= site.step:
         row[f"{unit}s"] = Value(f"{report.took_part:,} of {last:,}", {f"{unit}s": report.took_part})
+    elif not sends_report and site.step:
+        row[f"last {unit}"] = Value(f"{site.step:,} of {last:,}", {f"last_{unit}": site.step})
     return row
 
 
@@ -236,7 +246,22 @@ def _mean(judged: Sequence[Comparison]) -> dict[str, Value]:
     return {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
 
 
-def _printable(cell: str) -> str:
+def as_markdown(text: str) -> str:
+    """The text with Markdown's special characters escaped."""
+    return re.sub(r"([\\`*_\[\]<>|&])", r"\\\1", printable(text))
+
+
+def as_csv(rows: Sequence[PlainRow]) -> str:
+    """A CSV file in which no text is a formula and None is an empty cell; "" without rows."""
+    inert = [{_inert(name): "" if value is None else _inert(value) for name, value in row.items()} for row in rows]
+    file = io.StringIO()
+    writer = csv.DictWriter(file, list({name: None for row in inert for name in row}), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(inert)
+    return file.getvalue() if rows else ""
+
+
+def printable(cell: str) -> str:
     """Names of metrics and reasons come from other machines."""
     return "".join(char if char.isprintable() else " " for char in cell)
 
@@ -245,4 +270,4 @@ def _inert(value: float | str) -> float | str:
     """A value that no spreadsheet takes for a formula."""
     if not isinstance(value, str):
         return value if isinstance(value, int) else float(f"{value:.8g}")
-    return ("'" if value.lstrip().startswith(tuple("=+-@")) else "") + _printable(value)
+    return ("'" if value.lstrip().startswith(tuple("=+-@")) else "") + printable(value)

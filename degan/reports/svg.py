@@ -40,6 +40,7 @@ def chart(
     floor: float | None = None,
     log: bool = False,
     log_x: bool = False,
+    has_whole_x: bool = False,
     from_zero: bool = False,
     smooth: bool = False,
     height: int = HEIGHT,
@@ -54,6 +55,7 @@ def chart(
         floor: a dashed horizontal line.
         log: logarithmic y, where every value is above zero; linear otherwise.
         log_x: logarithmic x; points at x <= 0 are left out.
+        has_whole_x: put the ticks of x at whole numbers only.
         from_zero: the y axis begins at 0 (linear only).
         smooth: draw the values faintly, and a centred running mean over them.
         height: in the units of `WIDTH`.
@@ -68,15 +70,15 @@ def chart(
     log = log and min(values) > 1e-30
     right = max(x for x, _ in finite)
     left = min(x for x, _ in finite) / 1.1 if log_x else 0
-    x_ticks = _log_ticks(left, right) if log_x else _ticks(0, right, 5)
+    x_ticks = _log_ticks(left, right) if log_x else step_ticks(right) if has_whole_x else ticks(0, right, 5)
     if log:
         low, high = min(values) / 1.2, max(values) * 1.2
         y_ticks = _log_ticks(low, high)
     else:
-        y_ticks = _ticks(min(0.0, *values) if from_zero else min(values), max(values), 5)
+        y_ticks = ticks(min(0.0, *values) if from_zero else min(values), max(values), 5)
         low, high = y_ticks[0], y_ticks[-1]
-    x_at = _scale(left, right, LEFT, WIDTH - RIGHT, log_x)
-    y_at = _scale(low, high, height - BOTTOM, TOP, log)
+    x_at = scale(left, right, LEFT, WIDTH - RIGHT, log_x)
+    y_at = scale(low, high, height - BOTTOM, TOP, log)
 
     parts = [f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(describe)}">']
     parts += _y_axis([(y_at(tick), y_text(tick)) for tick in y_ticks])
@@ -101,16 +103,16 @@ def chart(
     return Markup("".join(parts) + "</svg>")
 
 
-def _y_axis(ticks: Sequence[tuple[float, str]]) -> Iterator[str]:
-    for y, text in ticks:
+def _y_axis(marks: Sequence[tuple[float, str]]) -> Iterator[str]:
+    for y, text in marks:
         yield f'<path class="grid" d="M{LEFT} {y:.1f}H{WIDTH - RIGHT}"/>'
         yield f'<text class="tick" x="{LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{escape(text)}</text>'
 
 
-def _x_axis(ticks: Sequence[tuple[float, str]], label: str, height: int) -> Iterator[str]:
+def _x_axis(marks: Sequence[tuple[float, str]], label: str, height: int) -> Iterator[str]:
     y = height - BOTTOM
     yield f'<path class="axis" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
-    for x, text in ticks:
+    for x, text in marks:
         if x <= WIDTH - RIGHT + 0.5:
             anchor = "end" if x > WIDTH - RIGHT - 16 else "middle"
             yield f'<path class="axis" d="M{x:.1f} {y}v4"/>'
@@ -119,7 +121,7 @@ def _x_axis(ticks: Sequence[tuple[float, str]], label: str, height: int) -> Iter
     yield f'<text class="label" x="{middle}" y="{height - 5}" text-anchor="middle">{escape(label)}</text>'
 
 
-def _scale(low: float, high: float, start: float, end: float, log: bool) -> Callable[[float], float]:
+def scale(low: float, high: float, start: float, end: float, log: bool = False) -> Callable[[float], float]:
     """The place of a value on an axis that has `low` at `start`, and `high` at `end`."""
     bend: Callable[[float], float] = math.log10 if log else float
     origin = bend(low)
@@ -127,7 +129,7 @@ def _scale(low: float, high: float, start: float, end: float, log: bool) -> Call
     return lambda value: start + (bend(value) - origin) / span * (end - start)
 
 
-def _ticks(low: float, high: float, wanted: int) -> list[float]:
+def ticks(low: float, high: float, wanted: int) -> list[float]:
     """Round values (1, 2, 2.5 or 5 times a power of ten) that cover low to high, at most `wanted` + 2 of them."""
     if high - low <= 1e-9 * max(abs(low), abs(high), 1e-20):
         high = low + (abs(low) if abs(low) > 1e-20 else 1.0) * 0.5
@@ -138,17 +140,23 @@ def _ticks(low: float, high: float, wanted: int) -> list[float]:
     return [index * step for index in range(first, last + 1)]
 
 
+def step_ticks(last: float) -> list[float]:
+    """Round whole numbers that cover 0 to `last`."""
+    found = ticks(0, max(last, 5), 5)
+    return [tick for tick in found if float(tick).is_integer()]
+
+
 def _log_ticks(low: float, high: float) -> list[float]:
     """Round values from low to high: powers of ten, with 3s or with 2s and 5s where these are few."""
     first, last = math.floor(math.log10(low)), math.ceil(math.log10(high))
     every = max(1, math.ceil((last - first) / 7))
-    ticks: list[float] = []
+    found: list[float] = []
     for factors in ((1,), (1, 3), (1, 2, 5)):
-        ticks = [factor * 10.0**power for power in range(first, last + 1, every) for factor in factors]
-        ticks = [tick for tick in ticks if low <= tick <= high]
-        if len(ticks) >= 3:
+        found = [factor * 10.0**power for power in range(first, last + 1, every) for factor in factors]
+        found = [tick for tick in found if low <= tick <= high]
+        if len(found) >= 3:
             break
-    return ticks
+    return found
 
 
 def _thin(points: Sequence[Point]) -> list[Point]:

@@ -16,6 +16,8 @@ Verdicts: TypeAlias = Mapping[str, Verdict]
 
 ME = "this worker"
 WORDS: dict[Outcome, str] = {"gain": "a gain", "loss": "a loss", "unclear": "no clear gain or loss"}
+# The CSS class of each outcome.
+TONES: dict[str, str] = {"gain": "good", "loss": "bad", "unclear": "soft"}
 INTERVAL = f"{CONFIDENCE:.0%} interval"
 # An accuracy is near chance if it covers less than this share of the way from there to 100%.
 NEAR_CHANCE = 0.25
@@ -122,25 +124,25 @@ def rows(verdicts: Verdicts) -> Iterator[Row]:
             yield Row("its own", listed(_held(verdict)), verdict.own)
 
 
-def method(verdicts: Verdicts) -> str:
+def method(verdicts: Verdicts, who: str = "worker") -> str:
     """What was compared; "" where no worker has a verdict."""
     first = next((verdict for verdict in verdicts.values() if verdict.overall), None)
     if first is None:
         return ""
     if first.batches is None:
         return (
-            "Accuracy on held-out data of a small classifier, trained on the worker's own data (alone) or on that and "
+            f"Accuracy on held-out data of a small classifier, trained on the {who}'s own data (alone) or on that and "
             f"generated samples (together); mean of {many(first.seeds, 'seed')}."
         )
     overall = first.overall
     what = f"{overall.metric} ({overall.better} is better)" if overall and overall.metric else "Accuracy"
     if not first.batches:
-        return f"{what} on held-out data. Alone is the same classifier, computed from the worker's own data only."
+        return f"{what} on held-out data. Alone is the same classifier, computed from the {who}'s own data only."
     judged = [verdict for verdict in verdicts.values() if verdict.overall]
     at_best = sum(verdict.best_batches is not None for verdict in judged)
     taken = "at its best on validation data" + " where there is some" * (at_best < len(judged))
     return (
-        f"{what} on held-out data. Alone is the same network, trained on the worker's own data for as long as the run, "
+        f"{what} on held-out data. Alone is the same network, trained on the {who}'s own data for as long as the run, "
         f"{taken if at_best else 'after its last batch'}. Together is the final model."
     )
 

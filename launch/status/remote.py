@@ -12,6 +12,7 @@ A look has the run's name and steps, and for each worker
 | why | why its node shows nothing; else empty |
 | stats, metrics | its newest line of statistics, and its newest metrics by name |
 | site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` that it has left |
+| history, by_class | in a study: the records of `degan.storage.runs.site_details`; null unless the site shares them |
 | provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null where they have none |
 """
 
@@ -21,7 +22,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -31,12 +32,15 @@ from degan.settings.credentials import access_of
 from degan.settings.peers_wording import in_degans_words
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.provenance import Provenance
+from degan.storage.runs.site_details import ByClass, History
 from degan.storage.runs.sites import Site, SiteReport, report_of
 from degan.utils.command_names import as_called
 from launch.status import seating
 from launch.study import study_folder
 from peers.bus.redis.visitor import Sight, Visitor
 from peers.errors import BusError, SetupError
+
+_Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not at its node.
 AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
@@ -128,7 +132,8 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[s
     for site, (sight, _) in zip(found, seated, strict=True):
         if site.state == sites.OTHER_SETTINGS:
             sight = dataclasses.replace(sight, news={})
-        of_study = {"site": site.name, "report": site.report, "provenance": site.provenance} if is_study else {}
+        of_study = {"site": site.name, "report": site.report, "provenance": site.provenance}
+        of_study |= {"history": site.history, "by_class": site.by_class}
         workers.append(
             {
                 "worker": site.worker,
@@ -141,7 +146,7 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[s
                 "why": as_called(sight.why),
                 "stats": _part(sight, "stats"),
                 "metrics": _metrics(site.worker, sight, site.report),
-                **msgspec.to_builtins(of_study),
+                **(msgspec.to_builtins(of_study) if is_study else {}),
             }
         )
     return {"run": settings.name, "steps": steps, "workers": workers}
@@ -157,6 +162,8 @@ def sites_of(look: Mapping[str, Any]) -> list[Site]:
             one["step"],
             report_of(one["report"] or {}),
             provenance.from_plain(one["provenance"]),
+            _detail(one["history"], History),
+            _detail(one["by_class"], ByClass),
         )
         for one in look["workers"]
     ]
@@ -185,7 +192,22 @@ def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Si
     else:
         step = max(step, report.step if report else 0)
         state = "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"
-    return Site(worker, name, state, step, report, origin)
+    history = _newer(report.history if report else None, _detail(sight.news.get("history"), History))
+    by_class = _newer(report.by_class if report else None, _detail(sight.news.get("by_class"), ByClass))
+    return Site(worker, name, state, step, report, origin, history, by_class)
+
+
+def _detail(plain: object, kind: type[_Detail]) -> _Detail | None:
+    """A record as another machine has written it; None if it is missing or malformed."""
+    try:
+        return msgspec.convert(plain, kind)
+    except msgspec.ValidationError:
+        return None
+
+
+def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
+    """A report may date from before a resume. At the same step it is more complete than the news."""
+    return reported if live is None or reported is not None and reported.step >= live.step else live
 
 
 def _report(settings: degan.settings.Experiment, sight: Sight) -> SiteReport | None:

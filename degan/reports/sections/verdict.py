@@ -9,13 +9,12 @@ from degan.reports import model_advice, verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.text import DASH, count, percent
-from degan.reports.verdict_text import Verdicts
+from degan.reports.verdict_text import TONES, Verdicts
 from degan.storage.runs.folder import Run
 from degan.storage.runs.verdict import Comparison
 
 # Workers whose rows are on the first screen.
 SHOWN = 4
-TONES = {"gain": "good", "loss": "bad", "unclear": "soft"}
 
 
 def advice(run: Run) -> list[Block]:

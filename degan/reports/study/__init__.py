@@ -1,0 +1,1 @@
+"""The organiser's pages of a study: figures, methods and files for a paper, and the comparison of experiments."""

@@ -1,0 +1,211 @@
+"""The methods of one experiment, as paragraphs for a paper.
+
+Every statement comes from the settings on which all sites must agree, or from what the sites have reported. What a site
+may set for itself is named as such, and the data that left a site is given as what the gate allowed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from degan.reports import verdict_text
+from degan.reports.study.results import Results, joined
+from degan.reports.study_table import printable, protected_by
+from degan.reports.text import many
+from degan.settings import Experiment
+from degan.settings.schema.modes.federated import Federated
+from degan.storage.runs import outgoing, protection
+from degan.storage.runs.environment import version_of
+from degan.storage.runs.outgoing import Kind, WithNoise
+from degan.storage.runs.provenance import BEST
+from degan.storage.runs.sites import Site, vote
+
+# Short descriptions of outgoing kinds, by their first names. Any other kind is described in the table's own words.
+SUMMARIES = {
+    **dict.fromkeys(
+        ("part", "result", "model", "initial", "final", "best"), "model weights, their updates or gradients"
+    ),
+    **dict.fromkeys(("losses", "metrics", "report", "validation"), "losses and aggregate metrics with case counts"),
+    "samples": "its number of training samples",
+    "verdict": "its comparison with training alone",
+    "curves": "its metrics over time, attendance and software versions",
+    "class_metrics": "its accuracy and test count by class",
+}
+
+
+def paragraphs(results: Results) -> dict[str, str]:
+    """The paragraphs by their titles."""
+    parts = {
+        "Training": [*_participants(results), *_training(results)],
+        "Evaluation": _evaluation(results),
+        "What left the sites": _disclosure(results),
+        "Software": _software(results),
+    }
+    return {title: text for title, sentences in parts.items() if (text := printable(" ".join(filter(None, sentences))))}
+
+
+def _participants(results: Results) -> Iterator[str]:
+    sites = results.study.sites
+    finished = [site for site in sites if site.state == "finished"]
+    if not finished:
+        yield "Provisional: no site has finished, so this describes the settings."
+    yield f"The study had {many(len(sites), 'site')}: {joined([site.name for site in sites])}."
+
+    if finished and (others := [f"{site.name} ({site.state})" for site in sites if site not in finished]):
+        yield f"There is no final result from {joined(others)}."
+    if idle := [site.name for site in finished if site.report and not site.report.took_part]:
+        yield f"The final model was received without any training by {joined(idle)}."
+    trained = [(site.name, site.report) for site in results.counted if site.report and site.report.took_part]
+    if sizes := [f"{report.samples:,} at {name}" for name, report in trained if report.samples is not None]:
+        yield f"The numbers of training samples were {joined(sizes)}."
+
+
+def _training(results: Results) -> Iterator[str]:
+    settings, last = results.settings, results.last_step
+    mode = settings.mode
+    always = ("fraction", "weighting", "reduce") if type(mode) is Federated and not settings.has_epsilon else ()
+    if isinstance(mode, Federated) and always:
+        always = ("local_time_s" if mode.local_time_s else "local_steps", *always)
+        # These have no effect then.
+        unused = {"local_steps"} if settings.is_script or settings.is_discriminant else set()
+        unused |= {"fraction"} if mode.cohort else set()
+        always = tuple(key for key in always if key not in unused)
+    algorithm = f"the algorithm {mode.__struct_config__.tag}{_values(mode, always)}"
+    duration = many(last, settings.unit)
+    if last < settings.run.steps:
+        duration += f" of at most {settings.run.steps:,} (early stopping, patience {settings.run.patience})"
+    yield f"{_model(settings)} was trained with {algorithm} for {duration}, with seed {settings.seed}."
+
+    if not (settings.is_script or settings.has_epsilon or settings.is_discriminant):
+        rates = ("lr",) if settings.classifier is not None else ("generator_lr", "discriminator_lr")
+        optimiser = settings.optimiser
+        values = _values(optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",))
+        own = ", which a site could change" * settings.has_own_batch_size
+        yield (
+            f"The settings name the optimiser {optimiser.algorithm}{values} and a batch size of "
+            f"{settings.data.batch_size:,}{own}."
+        )
+    if settings.keep_local:
+        yield f"Tensors that match {joined(settings.keep_local)} stayed at each site."
+    if digests := results.study.digests:
+        files = joined([f"{name} (SHA-256 {digest[:12]})" for name, digest in digests.items()])
+        has_code = any(name.endswith(".py") for name in digests) and not settings.is_script
+        yield f"All sites used {files}{'; custom code takes precedence over the settings' * has_code}."
+
+
+def _model(settings: Experiment) -> str:
+    if settings.is_script:
+        return "The model of the study's script"
+    network = settings.model or settings.classifying
+    name = str(network.__struct_config__.tag)
+    if settings.classifier is not None:
+        kind = "custom model" if name == "task" else "classifier"
+    else:
+        kind = "generator" if settings.has_epsilon else "conditional GAN" if settings.conditional else "GAN"
+    if name == "task":
+        return f"A {kind}"
+    return f"A {kind} ({', '.join(['custom' if name == 'own' else name, *_changed(network)])})"
+
+
+def _changed(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> list[str]:
+    """`key value` for the keys in `always`, and for those that differ from their defaults."""
+    defaults = {field.name: field.default for field in msgspec.structs.fields(block)}
+    values: dict[str, Any] = msgspec.structs.asdict(block)
+    keys = dict.fromkeys([*always, *(key for key, value in values.items() if value != defaults[key])])
+    return [f"{key} {_plain(values[key])}" for key in keys if key not in without]
+
+
+def _values(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> str:
+    return f" ({', '.join(changed)})" if (changed := _changed(block, always, without)) else ""
+
+
+def _plain(value: object) -> str:
+    if isinstance(value, msgspec.Struct):
+        return f"{value.__struct_config__.tag or ''}{_values(value)}".strip()
+    if isinstance(value, tuple | list):
+        return f"[{', '.join(map(_plain, value))}]"
+    return f"{value:g}" if isinstance(value, float) else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _evaluation(results: Results) -> Iterator[str]:
+    settings, verdicts = results.settings, results.verdicts
+    if protected_by(settings):
+        yield "No metric was shared."
+        return
+    if settings.deals_samples:
+        yield f"The sites divided one dataset ({settings.data.name}, split {_plain(settings.data.split)})."
+    elif verdicts or results.run.measures:
+        yield "Each site evaluated on its own test data."
+    if best := vote(results.study.sites, BEST).step:
+        yield f"The best {settings.unit} on the sites' validation data was {best:,}."
+
+    comparisons = [one.overall for one in verdicts.values() if one.overall]
+    if comparisons:
+        yield f"The comparison with training alone: {verdict_text.method(verdicts, 'site')}"
+        by_patient = ", in which each patient counts once (each sample, where the data names no patients)"
+        yield (
+            f"Each difference has a paired {verdict_text.INTERVAL}"
+            f"{by_patient * all(one.patients is not None for one in comparisons)}; the intervals are not corrected "
+            "for multiple comparisons."
+        )
+
+
+def _disclosure(results: Results) -> Iterator[str]:
+    settings = results.settings
+    received = {
+        "verdict": [site for site in results.study.sites if site.report and site.report.verdict],
+        "curves": [site for site in results.study.sites if site.history],
+        "class_metrics": [site for site in results.study.sites if site.by_class],
+    }
+    kinds = [kind for kind in outgoing.sent_in(settings) if kind.names[0] not in received]
+    contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
+    yield "The sites exchanged encrypted messages through a relay, which saw their addresses, times and sizes."
+    yield (
+        "Besides control messages, the settings allowed a site to send the following to the other sites and the "
+        f"organiser: {'; '.join(contents)}."
+    )
+    for name, senders in received.items():
+        if senders:
+            yield f"{_some(senders, results)} also sent {SUMMARIES[name]}."
+    yield outgoing.closing_lines(settings)[-1].replace("this site", "a site")
+
+    if settings.has_epsilon:
+        yield f"{protection.guarantee(settings)} {protection.assumption(settings)}"
+    if settings.privacy.has_secure_sum:
+        yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
+    elif outgoing.has_noise(settings) and not settings.has_epsilon:
+        yield "The exchanged vectors had noise (mode.noise)."
+    elif not settings.has_epsilon:
+        yield "Neither differential privacy nor secure aggregation was used."
+
+
+def _summary(kind: Kind, settings: Experiment) -> str:
+    is_plain = not protected_by(settings) and not settings.mode.is_own
+    return SUMMARIES.get(kind.names[0], kind.words(settings)) if is_plain else kind.words(settings)
+
+
+def _some(sites: list[Site], results: Results) -> str:
+    """The sites as the singular subject of a sentence."""
+    if len(sites) == len(results.study.sites):
+        return "Each site"
+    return f"{'Each of' if len(sites) > 1 else 'The site'} {joined([site.name for site in sites])}"
+
+
+def _software(results: Results) -> Iterator[str]:
+    users: dict[str, list[Site]] = {}
+    for site in results.counted:
+        if site.history is not None:
+            versions = site.history.versions
+            named = {"degan": versions.degan, "PyTorch": versions.torch, "Python": versions.python}
+            users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
+    for software, sites in users.items():
+        yield f"{_some(sites, results)} last ran {software}." if software else ""
+    if unknown := [site.name for site in results.counted if site.history is None]:
+        yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
+    if version := version_of("degan"):
+        yield f"This report was written with degan {version}."
+    if results.study.experiment:
+        yield f"The digest of the settings and the code is {results.study.experiment}."
