@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from degan.reports.blocks import Status
+from degan.reports.labels import Labels
 from degan.reports.text import count, duration, many, seconds
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.facts import Point
@@ -34,7 +35,9 @@ IMPROVING = Assessment("still improving", "good")
 
 def status_of(run: Run, now: State) -> Status:
     """The line of state of a run."""
-    step, trained_s = now.step, facts.seconds(run)
+    step = now.step
+    trained_s = facts.seconds(run)
+    unit = Labels.of(run.experiment).step
     is_short = now.steps is not None and now.name != "finished"
     if now.left_s is not None:
         time = f"about {duration(now.left_s)} left"
@@ -48,9 +51,9 @@ def status_of(run: Run, now: State) -> Status:
         name=now.name,
         why=now.why,
         share=1.0 if now.name == "finished" else min(1.0, step / now.steps) if now.steps else None,
-        steps=f"{count(step)} of {count(now.steps or 0)} steps"
+        steps=f"{count(step)} of {count(now.steps or 0)} {unit}s"
         if is_short
-        else many(step, "step") + " (ended early)" * is_early,
+        else many(step, unit) + " (ended early)" * is_early,
         time=time,
         assessment=assessment.text,
         tone=assessment.tone,
@@ -63,22 +66,22 @@ def assessment_of(run: Run) -> Assessment:
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     name = facts.principal(run) or ""
     points = facts.curve(run, name)
-    return of_curve(name, points, facts.best(run, name) if run.best_steps else None)
+    return of_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)
 
 
-def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None) -> Assessment:
+def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None, unit: str = "step") -> Assessment:
     """The course of the metric `name`, whose points are by rising step; `chosen` is the best on validation data."""
     if not points:
         return Assessment("quality not measured", "plain")
     last = points[-1]
     if not math.isfinite(last.value):
-        return Assessment(f"diverged: no finite value at step {count(last.step)}", "bad")
+        return Assessment(f"diverged: no finite value at {unit} {count(last.step)}", "bad")
     finite = [point for point in points if math.isfinite(point.value)]
     if len(finite) < 2:
         return Assessment("quality measured only once", "plain")
 
     if chosen is not None and chosen.step != last.step:
-        return Assessment(f"best on validation data at step {count(chosen.step)}", "plain")
+        return Assessment(f"best on validation data at {unit} {count(chosen.step)}", "plain")
     if chosen is not None:
         return IMPROVING
 
@@ -86,12 +89,12 @@ def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None) ->
     margin = abs(best.value) * (ALIKE_DISTANCES if metrics.is_distance(name) else ALIKE)
     good = [point for point in finite if abs(point.value - best.value) <= margin]
     if good[-1] is not last:
-        return Assessment(f"best at step {count(best.step)}, worse since", "doubt")
+        return Assessment(f"best at {unit} {count(best.step)}, worse since", "doubt")
     if good[0] is finite[0]:
         return Assessment("no better than at the start", "doubt")
     if good[0].step > (1 - RECENT) * last.step:
         return IMPROVING
-    return Assessment(f"no better since step {count(good[0].step)}", "plain")
+    return Assessment(f"no better since {unit} {count(good[0].step)}", "plain")
 
 
 def best_of(name: str, points: Sequence[Point]) -> Point:

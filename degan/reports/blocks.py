@@ -19,12 +19,12 @@ class Heading:
     """The title of a section, or with level 3 of a part of it.
 
     Attributes:
-        has_switch: whether the switch between steps and time stands beside it.
+        switch: the label for steps in the switch between steps and time beside the title; "" for no switch.
     """
 
     text: str
     level: int = 2
-    has_switch: bool = False
+    switch: str = ""
 
 
 @dataclass(frozen=True)
@@ -90,6 +90,11 @@ class Table:
     title: str = ""
     aside: str = ""
     css: str = ""
+
+    @property
+    def titles(self) -> list[str]:
+        """The head as plain text."""
+        return [one if isinstance(one, str) else ", ".join(filter(None, (one.text, one.after))) for one in self.head]
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from markupsafe import Markup
 
 from degan.reports import svg
 from degan.reports.blocks import Figure
+from degan.reports.labels import Labels
 from degan.reports.text import many, or_dash, short, time_unit, whole_or_short
 from degan.storage.runs.facts import ends
 from degan.storage.runs.folder import Run
@@ -22,6 +23,7 @@ Series: TypeAlias = Mapping[int, Sequence[Sample]]
 CURVES_UP_TO = 12
 # Curves coincide where they are nowhere further apart than this share of the axis.
 ALIKE = 0.015
+NUMBERED = Labels()
 
 
 def series_of(run: Run, key: str) -> Series:
@@ -43,6 +45,7 @@ def figure(
     floor: float | None = None,
     may_be_log: bool = False,
     names: Mapping[int, str] | None = None,
+    labels: Labels = NUMBERED,
     from_zero: bool = False,
     smooth: bool = False,
     height: int = svg.HEIGHT,
@@ -65,10 +68,10 @@ def figure(
     spread: list[Spread] = []
     if names is None and (len(series) > CURVES_UP_TO or is_alike(series)):
         remarks += ["Line: median; band: lowest to highest."] if len(series) > CURVES_UP_TO else []
-        names = {0: f"{len(series)} workers"}
+        names = {0: f"{len(series)} {labels.worker}s"}
         medians, spread = band(series)
         series = {0: medians}
-    named = names or {index: f"w{index}" for index in series}
+    named = names or {index: labels.short(index) for index in series}
 
     log = may_be_log and is_wide(values, floor)
     unit, divisor = time_unit(max((at or 0.0 for samples in series.values() for _, at, _ in samples), default=0.0))
@@ -89,7 +92,7 @@ def figure(
         )
 
     by_steps = chart(
-        "step",
+        labels.step,
         {index: [(step, y) for step, _, y in samples] for index, samples in series.items()},
         [(each.step, each.low, each.high) for each in spread],
     )

@@ -94,11 +94,6 @@ def by_place(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int], fl
     }
 
 
-def worker_names(count: int) -> list[str]:
-    """The names of the rows or columns that stand for workers."""
-    return [f"w{worker}" for worker in range(count)]
-
-
 def _groups(names: Sequence[str], size: int) -> list[Sequence[str]]:
     return [names[start : start + size] for start in range(0, len(names), size)]
 

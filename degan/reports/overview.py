@@ -9,6 +9,7 @@ from markupsafe import Markup
 
 from degan.reports import svg
 from degan.reports.assessment import status_of
+from degan.reports.labels import Labels
 from degan.reports.page import render
 from degan.reports.text import dotted, finite, many, octets, or_dash, short, word
 from degan.settings.schema.data import POINTS
@@ -29,7 +30,7 @@ def row_of(name: str, run: Run, now: State) -> Markup:
     html = render(
         "row.html",
         name=name,
-        summary=dotted(run.mode, data, many(run.size, "worker")),
+        summary=dotted(run.mode, data, many(run.size, Labels.of(run.experiment).worker)),
         picture=picture and picture.stem,
         is_plot=data in POINTS,
         curve=_small_curve(points) if picture is None else "",

@@ -13,6 +13,7 @@ from pathlib import Path
 from markupsafe import Markup
 
 from degan.reports.blocks import Block
+from degan.reports.labels import Labels
 from degan.reports.page import html_of, render, write_page
 from degan.reports.sections import (
     attacks,
@@ -102,7 +103,7 @@ def parts_of(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
 def subtitle(run: Run) -> str:
     """The mode, the networks, the data, the loss, the workers and the seed."""
     experiment = run.experiment
-    size = many(run.size, "worker") + (f" ({run.seen} in this folder)" if run.absent else "")
+    size = many(run.size, Labels.of(experiment).worker) + (f" ({run.seen} in this folder)" if run.absent else "")
     if run.study is not None:
         size = many(run.size, "site")
     if experiment is None:

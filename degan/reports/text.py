@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from degan.reports.labels import Labels
 from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
 
@@ -18,7 +19,8 @@ def many(count: int, what: str) -> str:
 
 def by_all(run: Run) -> str:
     """The workers whose sum stands before: `by all workers`, or `by the 1 of 2 workers whose records are here`."""
-    return f"by the {run.seen} of {run.size} workers whose records are here" if run.absent else "by all workers"
+    workers = Labels.of(run.experiment).worker + "s"
+    return f"by the {run.seen} of {run.size} {workers} whose records are here" if run.absent else f"by all {workers}"
 
 
 def dotted(*parts: str) -> str:

@@ -18,6 +18,7 @@ from rich.live import Live
 from rich.text import Text
 
 from degan.errors import UsageError
+from degan.reports.labels import Labels
 from degan.reports.text import duration
 from degan.settings.loading import FILE
 from degan.storage.runs import facts, sites, state
@@ -114,7 +115,7 @@ def _look_into(run: Run) -> Look:
     ]
     text = table.aligned(rows, table.LIVE, width=WIDTH)
     if behind := facts.behind(run):
-        text += f"\nbehind: {', '.join(f'worker {number}' for number in sorted(behind))}"
+        text += f"\nbehind: {', '.join(map(Labels.of(run.experiment).name, sorted(behind)))}"
     now = state.of_run(run)
     if now.left_s is not None:
         text += f"\nabout {duration(now.left_s)} left"

@@ -12,6 +12,7 @@ import msgspec
 
 import degan.settings
 from degan.errors import without_passwords
+from degan.reports.labels import Labels
 from degan.settings import Experiment
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
@@ -29,6 +30,7 @@ class Mirror:
 
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str] | None = None) -> None:
         self.folder, self._settings, self._digests = folder, settings, dict(digests or {})
+        self._labels = Labels.of(settings)
         # By worker: its state; by worker and metric, "" for the statistics: the step of the newest line.
         self._states: dict[int, str] = {}
         self._noted: dict[tuple[int, str], int] = {}
@@ -48,7 +50,7 @@ class Mirror:
             worker, state, why = one["worker"], one["state"], one["why"]
             if self._states.get(worker) != state:
                 self._states[worker] = state
-                _append(self.folder / LOG, dated(f"w{worker}: {state}{f' ({why})' if why else ''}"))
+                _append(self.folder / LOG, dated(f"{self._labels.short(worker)}: {state}{f' ({why})' if why else ''}"))
             if self._is_new(worker, "", one["stats"]):
                 _append(self.folder / f"w{worker}" / STATS, json.dumps(one["stats"]) + "\n")
             for name, line in one["metrics"].items():

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import degan.settings
 from degan.errors import UsageError
+from degan.reports.labels import Labels
 from degan.settings import Experiment
 from degan.storage.runs import choice, events
 from degan.storage.runs.events import Activities
@@ -51,6 +52,10 @@ class Row:
     stage: str = ""
     settings: Experiment | None = None
     ended: int | None = None
+    labels: Labels = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.labels = Labels.of(self.settings)
 
     @property
     def worker(self) -> int:

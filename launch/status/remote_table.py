@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from degan.reports import study_table
+from degan.reports.labels import Labels
 from degan.reports.text import count, duration, octets, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
@@ -25,10 +26,12 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
         for line in one["metrics"].values():
             records.add_metric(line)
     rows = [Row(records.workers[number], look["steps"], records, one["state"]) for number, one in workers.items()]
+    for row in rows:
+        row.labels = Labels.of(settings)
     whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
     lines = [aligned(rows, _columns(workers), width), *whys]
     if remote.is_dark(look) and settings.seats and settings.security == Security():
-        lines.append("in a study the leader needs FILE.study beside the file, and a site names its run folder")
+        lines.append("in a study the organiser needs FILE.study beside the file, and a site names its run folder")
     has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
     if settings.security.study is not None and has_results:
         lines += ["", study_table.of(Study(remote.sites_of(look)), records, settings).markdown().rstrip()]
@@ -46,7 +49,6 @@ def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
 
     return (
         WORKER,
-        *([Column("site", lambda row: workers[row.worker]["site"], right=False)] if "site" in workers[0] else []),
         STATE,
         Column("step", lambda row: f"{workers[row.worker]['step']}/{row.total}"),
         Column("behind", lambda row: str(workers[row.worker]["behind"])),

@@ -18,6 +18,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from degan.reports.labels import Labels
 from degan.reports.text import count, duration, octets, short
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.facts import Measure
@@ -88,7 +89,7 @@ def _staleness(row: Row) -> str:
 
 def _leader(row: Row) -> str:
     number = row.record.newest("leader")
-    return UNKNOWN if number is None else f"w{number:.0f}"
+    return UNKNOWN if number is None else row.labels.short(f"{number:.0f}")
 
 
 def _answered(row: Row) -> str:
@@ -102,13 +103,13 @@ def _answered(row: Row) -> str:
 def _parent(row: Row) -> str:
     """The cell and the generation that the generator of a cell comes from: `w3, 12`."""
     parent = row.record.line.get("g_parent")
-    return f"w{parent[0]}, {parent[1]}" if isinstance(parent, list) and len(parent) == 2 else UNKNOWN
+    return f"{row.labels.short(parent[0])}, {parent[1]}" if isinstance(parent, list) and len(parent) == 2 else UNKNOWN
 
 
 def _offences(row: Row) -> str:
     """The offences that the worker has counted by peer, and the peers that it has banned: `w2: 3, w7: banned`."""
     offences, banned = facts.offences(row.record), facts.banned(row.record)
-    told = [f"w{peer}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
+    told = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
     return _some(told) or UNKNOWN
 
 
@@ -154,7 +155,7 @@ def _floor(row: Row) -> str:
     return known(facts.floor(row.records, facts.principal(row.records) or ""), short)
 
 
-WORKER = Column("worker", lambda row: f"w{row.worker}", right=False)
+WORKER = Column("worker", lambda row: row.labels.short(row.worker), right=False)
 STATE = Column("state", lambda row: row.state, right=False, width=8)
 STEP = Column("step", _step)
 OFFENCES = Column("offences", _offences, needs="offences", right=False, spare=1)
@@ -314,10 +315,19 @@ def aligned(rows: Sequence[Row], columns: Sequence[Column] = FINAL, width: int =
     """Rows under their titles, as plain text: as wide as the terminal, and without one at most `width` characters."""
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
-    titles, lines = _grid(rows, widths(rows, shown(rows, columns)), width)
+    titles, lines = _grid(rows, widths(rows, _relabelled(rows, shown(rows, columns))), width)
     chosen = [note for row in rows[:1] if columns is FINAL and (note := facts.best_note(row.records))]
     below = [*remarks(rows), *chosen, *(symptom.sentence for symptom in symptoms_of(rows))]
     return "\n".join([*titles, *lines, *(textwrap.fill(text, width, break_on_hyphens=False) for text in below)])
+
+
+def _relabelled(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
+    """The columns with a study's words for workers and steps."""
+    labels = rows[0].labels if rows else Labels()
+    titles = {"worker": labels.worker, "step": labels.step, "steps/s": f"{labels.step}s/s"}
+    # The statistics count the rounds too.
+    kept = [column for column in columns if column.needs != labels.step]
+    return [replace(column, title=titles.get(column.title, column.title)) for column in kept]
 
 
 def cost(board: Board) -> str:

@@ -98,7 +98,7 @@ def update(
     run = read_run(folder)
     assert run.study is not None, "the mirror has written it"
     log.show(study_table.of(run.study, run, settings).markdown())
-    log.show(f"report: {page}, and its table as {', '.join(study_table.FILES)}")
+    log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(
             f"the sites' final models differ, and none has a majority ({votes}); a site whose model is wrong moves "
@@ -109,7 +109,8 @@ def update(
     if model.exists():
         log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
         if best is not None and best.exists():
-            log.show(f"best model on the sites' validation data: that of step {of_best.step:,}; add --best to use it")
+            which = f"{settings.unit} {of_best.step:,}"
+            log.show(f"best model on the sites' validation data: that of {which}; add --best to use it")
     elif not has_model:
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")
     elif not is_finished:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from degan.reports.labels import Labels
 from degan.reports.text import count
-from degan.settings.seats import named
 from degan.storage.runs import attendance
 from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
@@ -19,24 +19,24 @@ def sentences(run: Run) -> list[str]:
     if settings is None or not attendance.is_kept(settings) or run.study is not None:
         return []
 
-    unit = "round" if hasattr(settings.mode, "leaders") else "step"
+    labels = Labels(settings.seats, settings.unit)
     found = []
     for number in run.workers:
         home = run.folder / f"w{number}"
         if home.is_dir():
             record = attendance.read(home, run.log_every)
-            text = named(_described(record, number, unit, run.planned_steps or 0), settings.seats)
-            found.append(text[0].upper() + text[1:] if text.startswith("worker ") else text)
+            found.append(_described(record, number, labels, run.planned_steps or 0))
     return found
 
 
-def _described(record: Attendance, number: int, unit: str, steps: int) -> str:
-    text = f"worker {number} took part in {_listed(record.took_part, unit)}"
+def _described(record: Attendance, number: int, labels: Labels, steps: int) -> str:
+    unit = labels.step
+    text = f"{labels.title([number])} took part in {_listed(record.took_part, unit)}"
     text += f" ({count(attendance.size(record.took_part))} of {count(steps)})."
     if record.alone:
         text += f" It trained alone in {_listed(record.alone, unit)}."
     if record.giver is not None:
-        text += f" It was away at the end, and has the final model from worker {record.giver}"
+        text += f" It was away at the end, and has the final model from {labels.name(record.giver)}"
         alone = f", which trained {count(record.giver_alone_steps)} of the {unit}s alone"
         text += f"{alone}." if record.giver_alone_steps else "."
     return text

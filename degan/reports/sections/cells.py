@@ -7,7 +7,8 @@ from collections.abc import Mapping
 
 from degan.reports.blocks import Block, Grid, Heading, Table
 from degan.reports.figures import figure, series_of
-from degan.reports.matrix import Matrix, worker_names
+from degan.reports.labels import Labels
+from degan.reports.matrix import Matrix
 from degan.reports.sections.loose import as_list, as_map, newest_line
 from degan.reports.text import percent, short
 from degan.settings.schema.modes.cellular import Cellular
@@ -24,12 +25,13 @@ def section(run: Run) -> list[Block]:
     if scores:
         best = min(scores, key=lambda cell: scores[cell])
         blocks.append(f"The best mixture is that of cell {best}, at a Fréchet distance of {short(scores[best])}.")
+    labels = Labels.of(run.experiment)
     figures = [
         _grid(run, scores),
         _lineage(run),
-        figure("Fréchet distance of the mixture", series_of(run, "score"), may_be_log=True),
-        figure("Learning rate of the generator", series_of(run, "g_rate"), from_zero=True),
-        figure("Learning rate of the discriminator", series_of(run, "d_rate"), from_zero=True),
+        figure("Fréchet distance of the mixture", series_of(run, "score"), labels=labels, may_be_log=True),
+        figure("Learning rate of the generator", series_of(run, "g_rate"), labels=labels, from_zero=True),
+        figure("Learning rate of the discriminator", series_of(run, "d_rate"), labels=labels, from_zero=True),
     ]
     return [*blocks, Grid(figures)]
 
@@ -74,6 +76,6 @@ def _lineage(run: Run) -> Table | None:
         for parent_cell, times in Counter(parents).items():
             if max(cell, parent_cell) < run.size:
                 shares[cell, parent_cell] = times / len(parents)
-    names = worker_names(run.size)
+    names = Labels.of(run.experiment).first(run.size)
     aside = "How often the generator of a row's cell was a child of the column's cell, over the logged generations."
     return Matrix(names, names, shares, percent).table("Lineage", aside)

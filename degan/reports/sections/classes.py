@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from degan.reports.blocks import Block, Fold, Grid, Table
+from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.loose import as_list
 from degan.reports.text import count, dotted, many, percent
@@ -37,7 +38,9 @@ def _confusion(run: Run, worker: int) -> Table | None:
     title = dotted(
         "" if accuracy is None else f"Accuracy {accuracy:.1%}", "" if auroc is None else f"AUROC {auroc:.3f}"
     )
-    aside = f"Confusion matrix of worker {worker} at step {count(step)}: rows are true classes, columns predicted ones."
+    labels = Labels.of(run.experiment)
+    whose = f"{labels.name(worker)} at {labels.step} {count(step)}"
+    aside = f"Confusion matrix of {whose}: rows are true classes, columns predicted ones."
     if auroc is None:
         aside += " AUROC needs test samples of two classes, and finite outputs."
     return confusion_table(run, record.get("counts"), title, aside)
@@ -56,9 +59,10 @@ def confusion_table(run: Run, counts: object, title: str, aside: str) -> Table |
 
 def utilities(run: Run) -> list[Block]:
     """The newest utility of each class on each worker, above the accuracy after training on the worker's real data."""
+    labels = Labels.of(run.experiment)
     kinds = {"samples": metrics.UTILITY, "real data": metrics.ON_REAL_DATA}
     rows = {
-        (worker, place, f"w{worker} {word}"): values
+        (worker, place, f"{labels.short(worker)} {word}"): values
         for place, (word, kind) in enumerate(kinds.items())
         for worker, (_, values) in facts.by_class(run, kind.key + metrics.BY_CLASS).items()
     }
@@ -79,17 +83,19 @@ def accuracies(run: Run) -> list[Block]:
     rows = [values for _, values in newest.values()]
     names = class_names(run, max(map(len, rows)))
     counts = [as_list(run.details.get("accuracy_by_class", {}).get(worker, {}).get("counts")) for worker in newest]
+    labels = Labels.of(run.experiment)
     tips = {
-        (row, label): f"w{worker}, {name}: {percent(value)} of {many(whole(tested) or 0, 'test sample')}"
+        (row, label): f"{labels.short(worker)}, {name}: {percent(value)} of {many(whole(tested) or 0, 'test sample')}"
         for row, worker in enumerate(newest)
         for label, (name, value, tested) in enumerate(zip(names, rows[row], counts[row], strict=False))
         if value is not None
     }
     if len(counts[0]) == len(names) and all(row == counts[0] for row in counts):
         names = [f"{name} ({count(whole(tested) or 0)})" for name, tested in zip(names, counts[0], strict=True)]
-    matrix = Matrix([f"w{worker}" for worker in newest], names, by_place(rows), percent, darkest=1.0, tips=tips)
+    matrix = Matrix(list(map(labels.short, newest)), names, by_place(rows), percent, darkest=1.0, tips=tips)
     step = max(step for step, _ in newest.values())
-    return [matrix.table("Accuracy by class", f"The newest evaluation of each worker, up to step {count(step)}.")]
+    aside = f"The newest evaluation of each {labels.worker}, up to {labels.step} {count(step)}."
+    return [matrix.table("Accuracy by class", aside)]
 
 
 def class_names(run: Run, size: int) -> list[str]:

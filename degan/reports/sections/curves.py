@@ -9,6 +9,7 @@ from dataclasses import replace
 from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Grid, Heading
 from degan.reports.figures import figure, series_of
+from degan.reports.labels import Labels
 from degan.reports.text import count, finite, pretty, short
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
@@ -43,11 +44,12 @@ def quality(run: Run) -> list[Block]:
 
     points = facts.curve(run, name)
     last, best = points[-1], facts.best(run, name)
-    whose = "The worst worker has" if len(run.measures[name]) > 1 else "The model has"
+    labels = Labels.of(run.experiment)
+    whose = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
     aside = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"
     if best is not None and finite(best.value) != finite(last.value):
         chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
-        aside += f"; the best was {short(best.value)} at step {count(best.step)} ({chosen})"
+        aside += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
     return [replace(drawn, aside=f"{aside}{_beside(run, name)}. {drawn.aside}".strip())]
 
 
@@ -70,7 +72,7 @@ def training(run: Run) -> list[Block]:
     figures = [*_of_steps(run), *filter(None, others)]
     if not figures:
         return []
-    return [Heading("Training", has_switch=True), Grid(figures)]
+    return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), Grid(figures)]
 
 
 def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
@@ -79,6 +81,7 @@ def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
         run.measured(name),
         floor=facts.floor(run, name),
         may_be_log=metrics.is_distance(name),
+        labels=Labels.of(run.experiment),
         height=height,
     )
 
@@ -86,5 +89,5 @@ def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
 def _of_steps(run: Run) -> Iterator[Figure]:
     noted = {key for worker in run.workers.values() for key, value in worker.line.items() if number(value) is not None}
     for key in [*TITLES, *sorted(key for key in noted - TITLES.keys() if not NO_FIGURE.fullmatch(key))]:
-        if drawn := figure(TITLES.get(key, key), series_of(run, key), smooth=True):
+        if drawn := figure(TITLES.get(key, key), series_of(run, key), labels=Labels.of(run.experiment), smooth=True):
             yield drawn

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from degan.reports.blocks import Block, Fold, Grid, Heading, Table
+from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.loose import as_list, as_map
 from degan.reports.text import count
@@ -16,9 +17,10 @@ def section(run: Run) -> list[Block]:
     """The shards; and each different record of the data, open where a worker has left something out or warns."""
     if not run.shards and not run.data:
         return []
+    labels = Labels.of(run.experiment)
     if run.experiment is not None and run.experiment.is_script:
         # Of its data a script tells only the number of training samples.
-        rows = [(f"worker {worker}", count(sum(_counts(one, "train")))) for worker, one in sorted(run.data.items())]
+        rows = [(labels.name(worker), count(sum(_counts(one, "train")))) for worker, one in sorted(run.data.items())]
         return [Heading("Data"), Table(["", "training samples"], rows)]
 
     # The same data may lie in different folders on two hosts.
@@ -26,22 +28,23 @@ def section(run: Run) -> list[Block]:
     for worker, record in sorted(run.data.items()):
         finders.setdefault(repr({**record, "root": ""}), []).append(worker)
 
-    blocks: list[Block] = [Heading("Data"), _shards(run.shards) if run.shards else None]
+    blocks: list[Block] = [Heading("Data"), _shards(run.shards, labels) if run.shards else None]
     for workers in finders.values():
         record = run.data[workers[0]]
-        by = f"worker{'s' * (len(workers) > 1)} {', '.join(map(str, workers))}" if len(finders) > 1 else "the workers"
+        by = labels.names(workers) if len(finders) > 1 or labels.seats else "the workers"
         tables = Grid([Table([], list(_facts(record))), _parts(record)], "wide")
         is_odd = bool(record.get("left_out") or record.get("warnings"))
         blocks.append(Fold(f"The dataset as found by {by}", [tables], is_open=is_odd))
     return blocks
 
 
-def _shards(shards: Shards) -> Table | None:
-    names = [f"w{worker} ({count(sum(row))})" if row else f"w{worker}" for worker, row in enumerate(shards.counts)]
-    aside = "Training samples of each class in each worker's shard; in brackets: of all classes."
+def _shards(shards: Shards, labels: Labels) -> Table | None:
+    names = [labels.short(worker) + f" ({count(sum(row))})" * bool(row) for worker, row in enumerate(shards.counts)]
+    aside = f"Training samples of each class in each {labels.worker}'s shard; in brackets: of all classes."
     if not all(shards.counts):
-        aside += " An empty row's counts are on that worker's host."
-    return Matrix(names, shards.classes, by_place(shards.counts), count, merge=sum).table("Classes by worker", aside)
+        aside += f" An empty row's counts are on that {labels.worker}'s host."
+    matrix = Matrix(names, shards.classes, by_place(shards.counts), count, merge=sum)
+    return matrix.table(f"Classes by {labels.worker}", aside)
 
 
 def _counts(record: Mapping[str, object], part: str) -> list[float]:

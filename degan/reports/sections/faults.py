@@ -6,8 +6,10 @@ from collections import Counter
 from collections.abc import Iterator
 
 from degan.reports.blocks import Alert, Block, Heading, Table
+from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.text import count, duration, many
+from degan.settings.seats import named
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Worker
@@ -34,22 +36,23 @@ def of_the_workers(run: Run) -> Iterator[str]:
     """The faults of the workers and between them."""
     reached, behind = facts.steps(run) or 0, facts.behind(run)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
+    labels = Labels.of(run.experiment)
     witnesses: dict[str, list[str]] = {}
     for worker in present:
-        name = f"worker {worker.number}"
+        name = labels.name(worker.number)
         # A worker that still trains is only slow.
         if (not worker.lines or worker.number in behind) and state.of_worker(run, worker.number) != "training":
-            ended = f"{name} wrote its last line at step {worker.step or 0:,}; another reached {reached:,}."
+            ended = f"{name} wrote its last line at {labels.step} {worker.step or 0:,}; another reached {reached:,}."
             yield ended if worker.lines else f"{name} wrote no statistics in this folder."
-        yield from _of_worker(worker)
+        yield from _of_worker(worker, labels)
         if lost := facts.lost_peers(run, worker):
-            until = f", all of them again at step {lost.back:,}" if lost.back is not None else ""
-            seen = f"{lost.alive} of {lost.peers} peers alive at step {lost.step:,}{until}"
+            until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""
+            seen = f"{lost.alive} of {lost.peers} peers alive at {labels.step} {lost.step:,}{until}"
             witnesses.setdefault(seen, []).append(str(worker.number))
     for seen, by in witnesses.items():
-        yield f"worker{'s' * (len(by) > 1)} {', '.join(by)} saw {seen}."
+        yield f"{labels.names(by)} saw {seen}."
     if void := facts.void_rounds(run):
-        yield f"{many(void, 'round')} had no effect: too few workers answered in time."
+        yield f"{many(void, 'round')} had no effect: too few {labels.worker}s answered in time."
 
 
 def _events(run: Run) -> Table | None:
@@ -66,10 +69,10 @@ def _events(run: Run) -> Table | None:
         place = rows[event.worker], min(PERIODS - 1, max(0, int(PERIODS * event.seconds / end_s)))
         counts[place] += event.count
         kinds[event.kind] += event.count
-        texts.setdefault(place, []).append(event.text)
+        texts.setdefault(place, []).append(named(event.text, run.experiment.seats if run.experiment else []))
 
     matrix = Matrix(
-        [f"w{worker}" for worker in rows],
+        list(map(Labels.of(run.experiment).short, rows)),
         [duration(end_s * period / PERIODS) for period in range(PERIODS)],
         counts,
         count,
@@ -79,13 +82,14 @@ def _events(run: Run) -> Table | None:
     return matrix.table("Events", ", ".join(f"{kind}: {count(number)}" for kind, number in kinds.items()) + ".")
 
 
-def _of_worker(worker: Worker) -> Iterator[str]:
+def _of_worker(worker: Worker, labels: Labels) -> Iterator[str]:
     """The faults in a worker's own records."""
-    name = f"worker {worker.number}"
+    name = labels.name(worker.number)
     for left, back in worker.restarts:
-        yield f"{name} restarted: from step {left:,} back to {back:,}."
+        yield f"{name} restarted: from {labels.step} {left:,} back to {back:,}."
     for first, last, steps in facts.alone(worker):
-        yield f"{name} trained alone in {steps:,} of the steps {first:,} to {last:,}: all of its peers were gone."
+        span = f"{labels.step}s {first:,} to {last:,}"
+        yield f"{name} trained alone in {steps:,} of the {span}: all of its peers were gone."
 
     offences, banned = facts.offences(worker), facts.banned(worker)
     is_suspicious = bool(banned) or max(offences.values(), default=0) >= SUSPICIOUS
@@ -93,7 +97,7 @@ def _of_worker(worker: Worker) -> Iterator[str]:
         if messages and (is_suspicious or reason != "gated"):
             yield f"{name} dropped {many(int(messages), 'message')}: {reason}."
     if is_suspicious and offences:
-        counts = ", ".join(f"worker {peer} {times:,}" for peer, times in offences.items())
+        counts = ", ".join(f"{labels.name(peer)} {times:,}" for peer, times in offences.items())
         yield f"{name} counted violations (too large, not finite or malformed) against {counts}."
     if banned:
-        yield f"{name} banned worker {', '.join(banned)}: its later messages were ignored."
+        yield f"{name} banned {', '.join(map(labels.name, banned))}: its later messages were ignored."

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from degan.reports.blocks import Figure, Table
 from degan.reports.figures import figure, series_of
-from degan.reports.matrix import Matrix, worker_names
+from degan.reports.labels import Labels
+from degan.reports.matrix import Matrix
 from degan.reports.sections.loose import as_map, by_peer, newest_line
 from degan.reports.text import octets, short
 from degan.storage.runs.folder import Run
@@ -17,9 +18,11 @@ from degan.storage.runs.records import Sample, number
 
 def charts(run: Run) -> Iterator[Figure | Table | None]:
     """The edges, and the distances between the workers' weights before they are averaged."""
+    labels = Labels.of(run.experiment)
     yield _edges(run)
-    yield figure("Distance to the neighbours", series_of(run, "distance"), from_zero=True)
-    bound = figure("Distance to the mean of all workers", {0: apart(run)}, names={0: "at most"}, from_zero=True)
+    yield figure("Distance to the neighbours", series_of(run, "distance"), labels=labels, from_zero=True)
+    title = f"Distance to the mean of all {labels.worker}s"
+    bound = figure(title, {0: apart(run)}, names={0: "at most"}, labels=labels, from_zero=True)
     if bound is not None:
         yield replace(bound, aside="A bound from the distances between neighbours and the graph's spectral gap.")
 
@@ -52,6 +55,6 @@ def _edges(run: Run) -> Table | None:
             if states and size is not None and ages is not None:
                 sizes[reader, sender] = size
                 tips[reader, sender] = f"{sender} to {reader}: {octets(size)}, {short(ages / states)} rounds old"
-    names = worker_names(run.size)
+    names = Labels.of(run.experiment).first(run.size)
     aside = "Bytes that the row's worker received from the column's worker. Hover to see their age."
     return Matrix(names, names, sizes, octets, tips=tips).table("Traffic between workers", aside)

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Fold, Grid, Heading, Table
 from degan.reports.figures import figure, is_wide, series_of
-from degan.reports.matrix import Matrix, worker_names
+from degan.reports.labels import Labels
+from degan.reports.matrix import Matrix
 from degan.reports.sections import faults, neighbours, rounds
 from degan.reports.text import by_all, octets, pretty, seconds, short
 from degan.storage.runs import facts, metrics
@@ -47,12 +48,14 @@ def charts(run: Run) -> list[Block]:
 
 
 def _statistics(run: Run) -> Iterator[Figure | None]:
-    def of(title: str, key: str, text: Callable[[float], str], smooth: bool = True) -> Figure | None:
-        return figure(title, series_of(run, key), text, from_zero=True, smooth=smooth)
+    labels = Labels.of(run.experiment)
 
-    yield of("Time per step", "step_s", seconds)
-    yield of("Waiting per step", "wait_s", seconds)
-    yield of("Waiting for data per step", "data_s", seconds)
+    def of(title: str, key: str, text: Callable[[float], str], smooth: bool = True) -> Figure | None:
+        return figure(title, series_of(run, key), text, labels=labels, from_zero=True, smooth=smooth)
+
+    yield of(f"Time per {labels.step}", "step_s", seconds)
+    yield of(f"Waiting per {labels.step}", "wait_s", seconds)
+    yield of(f"Waiting for data per {labels.step}", "data_s", seconds)
     yield of("Sent so far", "sent_bytes", octets, smooth=False)
     yield of("Received so far", "received_bytes", octets, smooth=False)
     # A round of a leader is not late but void.
@@ -71,7 +74,7 @@ def _lags(run: Run) -> Table | None:
     }
     if not any(lags.values()):
         return None
-    names = worker_names(run.size)
+    names = Labels.of(run.experiment).first(run.size)
     aside = "Mean number of steps by which the column's worker lagged behind the row's."
     return Matrix(names, names, lags).table("Lag between workers", aside)
 

@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterator, Mapping
 
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
-from degan.reports.matrix import Matrix, by_place, worker_names
+from degan.reports.labels import Labels
+from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.loose import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
@@ -26,14 +27,15 @@ def section(run: Run) -> list[Block]:
     resumes = [str(step) for step in map(whole, as_list(record.get(RESUMES))) if step is not None]
     reached, epsilon = _reached(run), number(record.get("epsilon"))
     is_defect = reached is not None and epsilon is not None and reached[0] > epsilon and not resumes
-    rows = list(_bounds(record, reached))
+    labels = Labels.of(run.experiment)
+    rows = list(_bounds(record, reached, labels))
     return [
         Heading("Privacy"),
         Alert([f"The noise guarantees nothing: {'; '.join(gaps)}."]) if gaps else " ".join(_promise(record, resumes)),
         Alert([DEFECT]) if is_defect else None,
         Table(["who learns", "", "epsilon"], rows) if rows else None,
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
-        Grid([_by_distance(record), _by_pair(record)], "wide"),
+        Grid([_by_distance(record), _by_pair(record, labels)], "wide"),
     ]
 
 
@@ -78,15 +80,15 @@ def _text(epsilon: float) -> str:
     return short(epsilon) if math.isfinite(epsilon) else "no bound"
 
 
-def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None) -> Iterator[Row]:
+def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None, labels: Labels) -> Iterator[Row]:
     """The bounds on epsilon: the guarantees from above, the attacks from below."""
     if not record.get("gaps"):
         yield [Cell("all other workers together", is_strong=True), "at most", _text(_value(record.get("epsilon")))]
     for key, who in (("worst", "the worst single worker"), ("coalition", "the worst neighbours together")):
         worst = as_map(record.get(key))
-        if attackers := " and ".join(f"worker {attacker}" for attacker in as_list(worst.get("attackers"))):
+        if attackers := " and ".join(labels.name(str(attacker)) for attacker in as_list(worst.get("attackers"))):
             epsilon = _text(_value(worst.get("epsilon")))
-            yield [f"{who}: {attackers} about worker {worst.get('worker')}", "at most", epsilon]
+            yield [f"{who}: {attackers} about {labels.name(str(worst.get('worker')))}", "at most", epsilon]
     if reached is not None:
         yield [f"the attack {reached[1]}", "at least", short(reached[0])]
 
@@ -108,12 +110,12 @@ def _by_distance(record: Mapping[str, object]) -> Table | None:
     return Table(["edges between two workers", "mean epsilon", "largest"], rows) if rows else None
 
 
-def _by_pair(record: Mapping[str, object]) -> Table | None:
+def _by_pair(record: Mapping[str, object], labels: Labels) -> Table | None:
     """The epsilons of all pairs; None where the record has no square."""
     rows = [[_value(each) for each in as_list(row)] for row in as_list(record.get("pairs"))]
     if any(len(row) != len(rows) for row in rows):
         return None
-    names = worker_names(len(rows))
+    names = labels.first(len(rows))
     others = {(row, column): value for (row, column), value in by_place(rows).items() if row != column}
     aside = "How much the column's worker can learn about the row's worker."
     return Matrix(names, names, others, _text, merge=max).table("Epsilon of each pair", aside)

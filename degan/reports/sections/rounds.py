@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 from degan.reports.blocks import Figure, Table
 from degan.reports.figures import figure, series_of
-from degan.reports.matrix import Matrix, worker_names
+from degan.reports.labels import Labels
+from degan.reports.matrix import Matrix
 from degan.reports.sections.loose import by_peer, newest_line
 from degan.reports.sections.workers import COUNTERS
 from degan.reports.text import count, many
@@ -20,12 +21,14 @@ def leaders(run: Run) -> str:
     terms = facts.leaders(run)
     if not terms:
         return ""
-    later = "".join(f", worker {leader} from step {count(step)} on" for leader, step in terms[1:])
-    sentence = f"Worker {terms[0][0]} led first{later}." if later else f"Worker {terms[0][0]} led all of them."
+    labels = Labels.of(run.experiment)
+    later = "".join(f", {labels.name(leader)} from {labels.step} {count(step)} on" for leader, step in terms[1:])
+    first, rounds = labels.title([terms[0][0]]), "all of them" if labels.step == "step" else "all rounds"
+    sentence = f"{first} led first{later}." if later else f"{first} led {rounds}."
     void = facts.void_rounds(run)
     if void is not None:
         sentence += f" {many(void, 'round')} void." if void else " No round was void."
-    return f"A step is a round; one worker evaluates and draws samples for all. {sentence}"
+    return "A step is a round; one worker evaluates and draws samples for all. " * (labels.step == "step") + sentence
 
 
 def charts(run: Run) -> Iterator[Figure | Table | None]:
@@ -33,12 +36,12 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
     if not facts.has_rounds(run):
         return
     series = {0: facts.of_the_leader(run, "cohort"), 1: facts.of_the_leader(run, "answered", by_others=False)}
-    yield figure(
-        "Workers asked and answering per round", series, names={0: "asked", 1: "answered in time"}, from_zero=True
-    )
+    labels = Labels.of(run.experiment)
+    title = f"{labels.worker.capitalize()}s asked and answering per round"
+    yield figure(title, series, names={0: "asked", 1: "answered in time"}, labels=labels, from_zero=True)
     for key in ("void_rounds", "late", "swaps", "swaps_missed"):
         counted = {index: samples for index, samples in series_of(run, key).items() if run.workers[index].last(key)}
-        yield figure(f"{COUNTERS[key].capitalize()} so far", counted, from_zero=True)
+        yield figure(f"{COUNTERS[key].capitalize()} so far", counted, labels=labels, from_zero=True)
     yield _swaps(run)
 
 
@@ -49,6 +52,6 @@ def _swaps(run: Run) -> Table | None:
         for giver, given in by_peer(newest_line(run, index).get("swapped_from"), run.size).items()
         if (times := number(given))
     }
-    names = worker_names(run.size)
+    names = Labels.of(run.experiment).first(run.size)
     aside = "How often the row's worker received the discriminator of the column's worker."
     return Matrix(names, names, swaps, count).table("Discriminator swaps", aside)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from degan.reports.blocks import Block, Film, Grid, Heading, Shown
+from degan.reports.labels import Labels
 from degan.reports.text import count, dotted, many, short, word
 from degan.settings.schema.data import OF_SITES
 from degan.storage.runs import facts, metrics
@@ -31,7 +32,7 @@ def film(run: Run) -> list[Block]:
             continue
         value = None if picture.step is None else values.get(picture.step)
         remark = dotted(picture.remark, "" if value is None else f"{word(name)} {short(value)}")
-        frames.append(Shown(picture, f"frame-{len(frames)}", _step(picture), remark))
+        frames.append(Shown(picture, f"frame-{len(frames)}", _step(picture, Labels.of(run.experiment)), remark))
     between = f"{many(run.pictures_left_out, 'image')} in between not shown; they are in the run folder."
     block = Film(frames, reals, f"{between if run.pictures_left_out else ''} {_row_names(run)}".strip())
     return [replace(block, empty="No samples were drawn; see run.snapshot_every.") if _draws_none(run) else block]
@@ -81,12 +82,13 @@ def of_workers(run: Run) -> list[Block]:
         same.setdefault(picture.data, []).append(worker)
     if len(same) < 2:
         return []
+    labels = Labels.of(run.experiment)
     shown = []
     for workers in same.values():
         picture = run.newest[workers[0]]
-        shown.append(Shown(picture, f"worker-{workers[0]}", f"Worker {', '.join(map(str, workers))}", _step(picture)))
+        shown.append(Shown(picture, f"worker-{workers[0]}", labels.title(workers), _step(picture, labels)))
     return [
-        Heading("Samples of each worker"),
+        Heading(f"Samples of each {labels.worker}"),
         "The same latents each time, through the EMA of the generator's weights.",
         Grid(shown, "pictures"),
     ]
@@ -97,7 +99,7 @@ def nearest(run: Run) -> list[Block]:
     if not run.nearest:
         return []
     shown = [
-        Shown(picture, f"nearest-{worker}", f"Worker {worker}", _copies(run, worker))
+        Shown(picture, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
         for worker, picture in run.nearest.items()
     ]
     return [
@@ -119,5 +121,5 @@ def _copies(run: Run, worker: int) -> str:
     )
 
 
-def _step(picture: Picture) -> str:
-    return picture.name if picture.step is None else f"Step {count(picture.step)}"
+def _step(picture: Picture, labels: Labels) -> str:
+    return picture.name if picture.step is None else f"{labels.step.capitalize()} {count(picture.step)}"

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Grid, Heading, Table
+from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.classes import confusion_table
 from degan.reports.sections.loose import as_list, as_map
@@ -26,7 +27,7 @@ def section(run: Run) -> list[Block]:
     models = list(dict.fromkeys(model for of_student in accuracies for model in of_student))
     if not models:
         return []
-    students = [f"student of worker {worker}" for worker in run.students]
+    students = [f"student of {Labels.of(run.experiment).name(worker)}" for worker in run.students]
     values = by_place([[of_student.get(model) for of_student in accuracies] for model in models])
     tables = [
         Matrix(models, students, values, percent, darkest=1.0).table("Accuracy on the test samples"),
@@ -63,8 +64,9 @@ def _seconds(run: Run) -> dict[tuple[int, int], float]:
 
 def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
     """A value of each student over the numbers of its lines."""
+    short = Labels.of(run.experiment).short
     curves = [
-        (worker, f"w{worker}", [(at, number(line.get(key))) for at, line in enumerate(_lines(record, lines), start=1)])
+        (worker, short(worker), [(at, number(line.get(key))) for at, line in enumerate(_lines(record, lines), start=1)])
         for worker, record in run.students.items()
     ]
     chart = svg.chart(curves, x_label=lines, x_text=whole_or_short, y_text=percent, describe=title)
@@ -74,5 +76,6 @@ def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
 def _confusion(run: Run) -> Table | None:
     """The test samples of each class by the class that the first student gives them."""
     worker, record = next(iter(run.students.items()))
-    aside = f"Confusion matrix of the student of worker {worker}: rows are true classes, columns predicted ones."
+    name = Labels.of(run.experiment).name(worker)
+    aside = f"Confusion matrix of the student of {name}: rows are true classes, columns predicted ones."
     return confusion_table(run, record.get("confusion"), "Confusion", aside)

@@ -7,6 +7,7 @@ from pathlib import PurePath
 
 from degan.reports import model_advice, verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
+from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.text import DASH, count, percent
 from degan.reports.verdict_text import TONES, Verdicts
@@ -51,7 +52,11 @@ def summary(run: Run) -> list[Block]:
     if not any(verdict.overall for verdict in verdicts.values()):
         return [sentence]
 
-    notes = [verdict_text.method(verdicts), *verdict_text.cautions(verdicts), *_earlier(run)]
+    notes = [
+        verdict_text.method(verdicts, Labels.of(run.experiment).worker),
+        *verdict_text.cautions(verdicts),
+        *_earlier(run),
+    ]
     head = "tested on", "alone", "together", f"difference{_unit(verdicts)} ({verdict_text.INTERVAL})"
     table = Table(head, list(_rows(first)), sentence, " ".join(notes), "verdict")
     if len(first) == len(verdicts):
@@ -134,5 +139,6 @@ def _earlier(run: Run) -> Iterator[str]:
     """A note where the training has continued after a verdict."""
     for worker, verdict in run.verdicts.items():
         if worker in run.workers and verdict.step < (run.workers[worker].step or 0):
-            yield f"This is the verdict of step {count(verdict.step)}; the training has continued since."
+            unit = Labels.of(run.experiment).step
+            yield f"This is the verdict of {unit} {count(verdict.step)}; the training has continued since."
             return

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table
+from degan.reports.labels import Labels
 from degan.reports.text import DASH, count, octets, or_dash, percent, pretty, short, word
 from degan.storage.runs import facts, metrics, records
 from degan.storage.runs.folder import Run
@@ -29,8 +30,10 @@ COUNTERS = {
 
 def section(run: Run) -> list[Block]:
     """The table, and the meaning of its measures."""
+    labels = Labels.of(run.experiment)
+    heading = Heading(f"{labels.worker.capitalize()}s")
     if not run.workers:
-        return [Heading("Workers"), "No worker has written anything yet."]
+        return [heading, "No worker has written anything yet."]
     principal = facts.principal(run)
     names = sorted(facts.measured(run), key=lambda name: name != principal)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
@@ -38,7 +41,7 @@ def section(run: Run) -> list[Block]:
 
     rows: list[Row] = []
     for number, worker in run.workers.items():
-        first = Cell(f"worker {number}", line=number)
+        first = Cell(labels.name(number), line=number)
         if number in run.absent:
             address = f" ({run.absent[number]})" if run.absent[number] else ""
             rows.append([first, Cell(f"not in this folder{address}", span=len(columns))])
@@ -46,12 +49,13 @@ def section(run: Run) -> list[Block]:
             rows.append([first, *(show(worker) for _, show in columns)])
 
     fragment = (
-        f"The records of {run.seen} of {run.size} workers are in this folder; the others' are on their hosts. Every "
-        "value on this page is for the workers that are here. "
-        "`degan collect` joins the folders of all hosts."
+        f"The records of {run.seen} of {run.size} {labels.worker}s are in this folder; the others' are on their hosts. "
+        f"Every value on this page is for the {labels.worker}s that are here."
     )
-    table = Table(["worker", *(title for title, _ in columns)], rows)
-    return [Heading("Workers"), table, fragment if run.absent else None, _bottleneck(run), " ".join(_notes(run, names))]
+    if run.experiment is None or run.experiment.security.study is None:
+        fragment += " `degan collect` joins the folders of all hosts."
+    table = Table([labels.worker, *(title for title, _ in columns)], rows)
+    return [heading, table, fragment if run.absent else None, _bottleneck(run), " ".join(_notes(run, names))]
 
 
 def _bottleneck(run: Run) -> str | None:
@@ -61,7 +65,7 @@ def _bottleneck(run: Run) -> str | None:
         return None
     slowest = max(slow, key=lambda number: slow[number])
     share = or_dash(facts.waiting_share(run.workers[slowest], "data_s"), percent)
-    where = f"worker {slowest}" + (f" and {len(slow) - 1} more" if len(slow) > 1 else "")
+    where = Labels.of(run.experiment).name(slowest) + (f" and {len(slow) - 1} more" if len(slow) > 1 else "")
     return (
         f"The data is the bottleneck at {where}: {share} of the training time was waiting for batches. "
         f"Set `data.num_workers` to {count(slow[slowest])}."
@@ -69,12 +73,13 @@ def _bottleneck(run: Run) -> str | None:
 
 
 def _columns(run: Run, names: list[str]) -> Iterator[Column]:
-    yield "steps", lambda worker: or_dash(worker.step, count)
+    step = Labels.of(run.experiment).step
+    yield f"{step}s", lambda worker: or_dash(worker.step, count)
     for name in names:
         yield from _of_metric(run, name)
     yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), octets)
     yield "received", lambda worker: or_dash(worker.last("received_bytes"), octets)
-    yield "steps/s", lambda worker: or_dash(facts.steps_per_s(worker))
+    yield f"{step}s/s", lambda worker: or_dash(facts.steps_per_s(worker))
     yield "waiting", lambda worker: or_dash(facts.waiting_share(worker), percent)
     for key, title in COUNTERS.items():
         if any(worker.last(key) for worker in run.workers.values()):
@@ -108,7 +113,7 @@ def _of_metric(run: Run, name: str) -> Iterator[Column]:
     yield title, newest
     if is_principal:
         floor = facts.floor(run, name)
-        yield "best (step)", best
+        yield f"best ({Labels.of(run.experiment).step})", best
         yield "floor", lambda worker: or_dash(floor)
 
 

@@ -79,7 +79,7 @@ def curves(results: Results) -> list[Figure | Table]:
     names = metrics.shown({name for _, history in histories for name in history.curves})
     names.sort(key=lambda name: name != metrics.deciding(names))
     is_thinned = any(history.is_thinned for _, history in histories)
-    aside = _sentences("On each site's test data.", "Long curves omit evaluations." * is_thinned, missing)
+    aside = _sentences("Long curves omit evaluations." * is_thinned, missing)
 
     figures: list[Figure | Table] = []
     for name in names:
@@ -101,7 +101,8 @@ def curves(results: Results) -> list[Figure | Table]:
         )
         shown = "{:.1%}".format if is_share else text.short
         legend = [(index, site, text.or_dash(points[-1][1], shown)) for index, site, points in series]
-        figures.append(Figure(title + ", log scale" * is_log, chart, legend, aside="" if figures else aside))
+        note = _sentences("On each site's test data.", "" if figures else aside)
+        figures.append(Figure(title + ", log scale" * is_log, chart, legend, aside=note))
     unmeasured = "No site has shared an evaluation yet (run.evaluate_every)." * bool(histories)
     return figures or [_note(f"Metrics by {unit}", unmeasured, missing)]
 
@@ -165,7 +166,7 @@ def by_class(results: Results) -> Table:
     )
     words = {record.metric for _, record in shared}
     title = f"{printable(words.pop()).capitalize()} by class" if len(words) == 1 else "Results by class"
-    return Table(head, rows, title, _sentences(*notes), "matrix by-class")
+    return Table(head, rows, title, _sentences(*notes), "matrix by-class stacked")
 
 
 def _has_alone(classes: Sequence[ClassResult]) -> bool:

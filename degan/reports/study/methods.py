@@ -52,7 +52,7 @@ def _participants(results: Results) -> Iterator[str]:
     finished = [site for site in sites if site.state == "finished"]
     if not finished:
         yield "Provisional: no site has finished, so this describes the settings."
-    yield f"The study had {many(len(sites), 'site')}: {joined([site.name for site in sites])}."
+    yield f"The study had {many(len(sites), 'seat')}: {joined([site.name for site in sites])}."
 
     if finished and (others := [f"{site.name} ({site.state})" for site in sites if site not in finished]):
         yield f"There is no final result from {joined(others)}."
@@ -167,10 +167,14 @@ def _disclosure(results: Results) -> Iterator[str]:
         "Besides control messages, the settings allowed a site to send the following to the other sites and the "
         f"organiser: {'; '.join(contents)}."
     )
+    optional: dict[str, list[str]] = {}
     for name, senders in received.items():
         if senders:
-            yield f"{_some(senders, results)} also sent {SUMMARIES[name]}."
+            optional.setdefault(_some(senders, results), []).append(SUMMARIES[name])
+    yield from (f"{who} also sent {'; '.join(what)}." for who, what in optional.items())
     yield outgoing.closing_lines(settings)[-1].replace("this site", "a site")
+    if any(name.endswith(".py") for name in results.study.digests):
+        yield "This covers what degan sends, not what the study's own code may do."
 
     if settings.has_epsilon:
         yield f"{protection.guarantee(settings)} {protection.assumption(settings)}"
@@ -203,7 +207,7 @@ def _software(results: Results) -> Iterator[str]:
             users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
     for software, sites in users.items():
         yield f"{_some(sites, results)} last ran {software}." if software else ""
-    if unknown := [site.name for site in results.counted if site.history is None]:
+    if unknown := [site.name for site in results.counted if site.history is None and site.state != "missing"]:
         yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
     if version := version_of("degan"):
         yield f"This report was written with degan {version}."

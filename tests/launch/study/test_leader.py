@@ -7,6 +7,7 @@ import hashlib
 import json
 import shutil
 from contextlib import closing
+from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
@@ -49,7 +50,7 @@ def rows_of(folder):
 def test_a_study_behind_a_proxy_from_the_check_to_the_leaders_model(make, monkeypatch, capsys):  # noqa: F811
     study, port = make(steps=4), free_port()
     edit(study, "model: {name: mlp, latent: 4, hidden: 8, image_size: 16}", "classifier: {name: own, image_size: 8}")
-    edit(study, "log_every: 1", "log_every: 1, share_verdict: true")
+    edit(study, "log_every: 1", "log_every: 1, share_verdict: true, share_curves: true, share_classes: true")
     Path("train.py").write_text(CODE)
     # Nothing listens on the public port, and the proxy knows the relay's own.
     study.relay("--port", port)
@@ -73,7 +74,12 @@ def test_a_study_behind_a_proxy_from_the_check_to_the_leaders_model(make, monkey
         (theirs.alone, theirs.together)
     )
     assert rows["berlin"]["rounds"] == "4" and sites.read(Path("led")).sites[1].report.verdict.classes == []
-    assert {"report", "verdict"} <= {line["kind"] for line in read_lines(Path("runs/berlin/w1/sent.jsonl"))}
+    recorded = {line["kind"] for line in read_lines(Path("runs/berlin/w1/sent.jsonl"))}
+    assert {"report", "verdict", "curves", "class_metrics"} <= recorded
+    berlin = sites.read(Path("led")).sites[1]
+    by_class = [(one.test, one.together, one.alone) for one in verdict.read(Path("runs/berlin/w1")).classes]
+    assert [(one.samples, one.value, one.alone) for one in berlin.by_class.classes] == by_class
+    assert berlin.history.took_part == [(1, 4)] and berlin.history.versions.torch == version("torch")
     assert "SHA-256 of train.py" in Path("led/report.html").read_text()
 
     network = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
@@ -227,10 +233,11 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
     capsys.readouterr()
     assert main(["status", "study.yaml"]) == 0
     text = capsys.readouterr().out
-    assert [line.split()[:4] for line in text.splitlines()[1:4]] == [
-        ["w0", "hamburg", "missing", "0/100"],
-        ["w1", "berlin", "finished", "100/100"],
-        ["w2", "paris", "gone", "7/100"],
+    assert [line.split()[:3] for line in text.splitlines()[:4]] == [
+        ["site", "state", "round"],
+        ["hamburg", "missing", "0/100"],
+        ["berlin", "finished", "100/100"],
+        ["paris", "gone", "7/100"],
     ]
     with closing(Follower("study.yaml", study.folder / "live")) as follower:
         page = parts_of(read_run(follower.folder), ["sites"])["sites"]
