@@ -236,7 +236,7 @@ def test_a_running_mean_over_what_is_logged():
 
 
 def test_round_values_on_an_axis():
-    ticks = report_svg._ticks
+    ticks = report_svg.ticks
     assert ticks(0, 100, 5) == [0, 20, 40, 60, 80, 100] and ticks(0, 90, 5) == [0, 20, 40, 60, 80, 100]
     assert ticks(0, 11, 5) == [0, 2.5, 5, 7.5, 10, 12.5] and ticks(-3, 4, 5) == [-4, -2, 0, 2, 4]
     assert ticks(8, 8, 5) == [8, 9, 10, 11, 12] and ticks(0, 0, 5)[0] == 0
