@@ -58,6 +58,7 @@ nav:
           - Sweeps: sweeps.md
       - Several machines:
           - Running a study: study.md
+          - The report of a study: study-report.md
           - At a site: site.md
           - Data protection: protection.md
           - Secure sum: secure-sum.md

@@ -91,3 +91,5 @@ run:
   baseline: false
   personal: false
   share_verdict: false
+  share_curves: false
+  share_classes: false

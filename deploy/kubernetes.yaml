@@ -103,6 +103,8 @@ stringData:
       baseline: false
       personal: false
       share_verdict: false
+      share_curves: false
+      share_classes: false
 ---
 # Headless: the pod of worker 0 has the name eight-0.eight.
 apiVersion: v1

@@ -129,6 +129,8 @@ def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, obj
         "run.baseline": (run.baseline, False),
         "run.personal": (run.personal, False),
         "run.share_verdict": (run.share_verdict, False),
+        "run.share_curves": (run.share_curves, False),
+        "run.share_classes": (run.share_classes, False),
         "bus.begin_with": (settings.bus.begin_with, None),
         "bus.on_isolation": (settings.bus.on_isolation, "wait"),
     }

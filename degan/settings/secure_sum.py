@@ -91,3 +91,7 @@ def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, o
         yield "run.patience", run.patience, "no validation figure leaves a site", without
     if run.share_verdict:
         yield "run.share_verdict", "true", "no metric leaves a site", without
+    if run.share_curves:
+        yield "run.share_curves", "true", "no metric leaves a site", without
+    if run.share_classes:
+        yield "run.share_classes", "true", "no metric leaves a site", without

@@ -38,6 +38,7 @@ from degan.worker.best_round import BestRound
 from degan.worker.bottleneck import advised_workers
 from degan.worker.progress import Moment
 from degan.worker.setup import Setup
+from degan.worker.site_details import SiteDetails
 from degan.worker.trackers import Trackers
 from peers.types import Company
 
@@ -75,6 +76,7 @@ class Monitor:
         self._log, self._report, self._evaluating = log, report, evaluating
         self._best = best
         self._journal = Journal(run, setup.worker, log)
+        self._details = SiteDetails(setup.settings, setup.worker, run)
         self._trackers: Trackers
         self._is_tracking = False
         self._next_picture_s = FIRST_PICTURE_S
@@ -132,7 +134,7 @@ class Monitor:
         line |= self._advice(trained_s)
 
         self._journal.stats(line)
-        self._tell_node()
+        self._tell_node(step)
         self._trackers.figures(step, line)
         self._line = line
         self._since, self._since_s = step, seconds
@@ -155,10 +157,10 @@ class Monitor:
             self._log(f"warning: the data is the bottleneck: {share}; set data.num_workers to {workers}")
         return {"advised_num_workers": workers}
 
-    def _tell_node(self) -> None:
+    def _tell_node(self, step: int) -> None:
         """Show the newest records at this worker's node."""
         if self._mode.bus is not None:
-            self._mode.bus.tell(self._journal.newest)
+            self._mode.bus.tell(self._details.added_to(self._journal.newest, step))
 
     # --- sync points --------------------------------------------------------------------------
 
@@ -255,7 +257,7 @@ class Monitor:
                 step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
             )
         self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
-        self._tell_node()
+        self._tell_node(step)
         # A new map, because another thread reads the old one.
         self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}
 

@@ -15,6 +15,7 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import number, whole
 from degan.storage.runs.sites import SiteReport
 from degan.worker.setup import Setup
+from degan.worker.site_details import SiteDetails
 from peers.bus.door import Bus
 from peers.errors import PeersError
 
@@ -74,6 +75,8 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
     record = choice.read(home)
     at_best = [line for line in figures if record and line.get("step") == record.choice.best != step]
     found = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
+    found = found if found and found.step == step else None
+    details = SiteDetails(settings, setup.worker, run)
     return SiteReport(
         step=step,
         took_part=attendance.size(attendance.read(home, settings.run.log_every).took_part),
@@ -82,5 +85,7 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         else None,
         metrics={f"{line.get('metric')} at the best step": line for line in at_best}
         | {str(line.get("metric")): line for line in figures},
-        verdict=found.as_shared() if found and found.step == step else None,
+        verdict=found.as_shared() if found else None,
+        history=details.history(step),
+        by_class=details.by_class(step, found),
     )

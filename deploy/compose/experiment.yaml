@@ -93,3 +93,5 @@ run:
   baseline: false
   personal: false
   share_verdict: false
+  share_curves: false
+  share_classes: false

@@ -55,6 +55,11 @@ class Run(Settings, frozen=True):
     share_verdict: Private[bool] = False
     """In a [study](study.md#the-leader), each site computes its verdict and sends it for the leader's table. A site can
     turn this off, but not on."""
+    share_curves: Private[bool] = False
+    """In a study, each site sends its metrics of each evaluation, its attendance and its software versions for [the
+    report](study-report.md). A site can turn this off."""
+    share_classes: Private[bool] = False
+    """In a study, each site sends its accuracy and its number of test samples by class. A site can turn this off."""
 
     @property
     def has_verdict(self) -> bool:

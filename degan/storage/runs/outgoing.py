@@ -552,6 +552,20 @@ KINDS = (
         lambda settings: _is_site(settings) and settings.run.share_verdict,
     ),
     Kind(
+        ("curves",),
+        "each metric that is one number at each evaluation, the rounds in which it has trained, and its versions of "
+        "degan, PyTorch and Python",
+        "a study with `run.share_curves`",
+        lambda settings: _is_site(settings) and settings.run.share_curves,
+    ),
+    Kind(
+        ("class_metrics",),
+        "the name, number of test samples and accuracy of each class, with a verdict also alone; of a class with one "
+        "to four test samples only the name",
+        "a study with `run.share_classes`",
+        lambda settings: _is_site(settings) and settings.run.share_classes,
+    ),
+    Kind(
         ("progress",),
         "its step, and how many bytes it has sent and received",
         "with noise or a secure sum",

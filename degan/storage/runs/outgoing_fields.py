@@ -34,6 +34,12 @@ OF_METRIC = (
 )
 # With the kind `by_class`, also these.
 OF_METRIC_BY_CLASS = ("classes", "counts")
+# The records of `degan.storage.runs.site_details`, in the news and in a report, each with its kind; and their fields.
+OF_DETAILS = {"history": "curves", "by_class": "class_metrics"}
+OF_HISTORY = ("step", "took_part", "curves", "is_thinned", "versions")
+OF_VERSIONS = ("degan", "torch", "python")
+OF_BY_CLASS = ("step", "metric", "classes")
+OF_CLASS = ("name", "samples", "value", "alone")
 
 
 def news_of(news: bytes, kinds: Collection[str]) -> bytes:
@@ -44,7 +50,8 @@ def news_of(news: bytes, kinds: Collection[str]) -> bytes:
         return json.dumps({"stats": _only(stats, PROGRESS), "metrics": {}}).encode()
 
     stats = {name: value for name, value in stats.items() if _is_number(value) or name in OF_EXCHANGE}
-    return json.dumps({"stats": stats, "metrics": metrics_of(newest.get("metrics", {}), kinds)}).encode()
+    details = {name: newest[name] for name, kind in OF_DETAILS.items() if kind in kinds and newest.get(name)}
+    return json.dumps({"stats": stats, "metrics": metrics_of(newest.get("metrics", {}), kinds), **details}).encode()
 
 
 def metrics_of(lines: Mapping[str, Mapping[str, Any]], kinds: Collection[str]) -> dict[str, dict[str, Any]]:
@@ -55,8 +62,20 @@ def metrics_of(lines: Mapping[str, Mapping[str, Any]], kinds: Collection[str]) -
 
 
 def parts_of_news(news: bytes) -> Iterator[tuple[str, Any]]:
-    """The lines in the result of `news_of` that are of the kind `by_class`."""
-    return (("by_class", line) for line in json.loads(news)["metrics"].values() if not _is_number(line.get("value")))
+    """As `parts_of_report`, for the result of `news_of`."""
+    fields = json.loads(news)
+    yield from (("by_class", line) for line in fields["metrics"].values() if not _is_number(line.get("value")))
+    yield from _unlisted_details(fields)
+    yield from ((kind, fields.get(name)) for name, kind in OF_DETAILS.items())
+
+
+def _unlisted_details(fields: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    history = fields.get("history") or {}
+    yield from _unlisted(history, OF_HISTORY, "history")
+    yield from _unlisted(history.get("versions"), OF_VERSIONS, "history")
+    by_class = fields.get("by_class") or {}
+    yield from _unlisted(by_class, OF_BY_CLASS, "report by class")
+    yield from (("more values of a class", row[len(OF_CLASS) :]) for row in by_class.get("classes", []))
 
 
 def _is_number(value: object) -> bool:
@@ -83,6 +102,7 @@ OF_REPORT = {
     "has_failed": "report",
     "samples": "samples",
     "verdict": "verdict",
+    **OF_DETAILS,
 }
 OF_PROVENANCE = ("experiment", "terms", "seat", "classes", "models", "is_taken")
 OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
@@ -95,6 +115,7 @@ def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in report.items():
         yield OF_REPORT.get(name, f"{name} in a report"), value
 
+    yield from _unlisted_details(report)
     verdict = report.get("verdict") or {}
     yield from _unlisted(report.get("provenance"), OF_PROVENANCE, "provenance")
     yield from _unlisted(verdict, OF_VERDICT, "verdict")

@@ -14,6 +14,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs import outgoing, provenance
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import Provenance, Vote
+from degan.storage.runs.site_details import ByClass, History
 from degan.storage.runs.verdict import Count, Verdict
 from degan.utils.atomic import write_whole
 
@@ -44,6 +45,8 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict | None = None
     provenance: Provenance | None = None
     has_failed: bool = False
+    history: History | None = None
+    by_class: ByClass | None = None
 
 
 class Site(msgspec.Struct, frozen=True):
@@ -55,6 +58,9 @@ class Site(msgspec.Struct, frozen=True):
     step: Count
     report: SiteReport | None = None
     provenance: Provenance | None = None
+    # The newer of those in the site's report and in its news.
+    history: History | None = None
+    by_class: ByClass | None = None
 
 
 class Study(msgspec.Struct, frozen=True):

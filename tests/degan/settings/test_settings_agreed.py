@@ -37,6 +37,8 @@ PRIVATE = {
     "run.baseline",
     "run.personal",
     "run.share_verdict",
+    "run.share_curves",
+    "run.share_classes",
     "bus.keep_result_h",
     "bus.threads",
     "security.folder",

@@ -395,6 +395,8 @@ TABLE = {
     "run.baseline": switch(False),
     "run.personal": switch(False),
     "run.share_verdict": switch(False),
+    "run.share_curves": switch(False),
+    "run.share_classes": switch(False),
 }
 # The structs that a block may be, with settings of their own or without.
 KINDS = {

@@ -587,6 +587,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     # Of these see tests/degan/data/test_validation.py and tests/degan/test_best_round.py.
     mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.personal", "run.share_verdict"}
+    mine -= {"run.share_curves", "run.share_classes"}
     # Of these see tests/degan/training/test_loader.py.
     mine -= {"data.num_workers", "data.prefetch_factor"}
     # Of this see tests/launch/study/test_life.py.
