@@ -62,6 +62,7 @@ def _run(here: Site, first: Incarnation, command: Sequence[str], starting: Start
     os.environ.update(environment.of_site(settings, first.worker))
     # A process that the script starts must find the modules beside it, as without a launcher.
     os.environ.pop("PYTHONSAFEPATH", None)
+    first.console.records_warnings = True
     rounds.forget()
     site.install(here)
 

@@ -4,6 +4,7 @@ import signal
 
 import pytest
 
+from degan.storage.runs import events
 from degan.storage.runs.lines import read_lines
 from tests.degan.worker.script.scripts import assert_equal
 from tests.degan.worker.script.test_workers import sites  # noqa: F401
@@ -44,7 +45,8 @@ def test_a_lost_answer_does_not_hold_a_round_without_a_deadline(sites):  # noqa:
     lines = read_lines(run.run / "w0" / "stats.jsonl")
     assert [line["answered"] for line in lines if line["step"]] == [2, 1, 2, 2]
     assert_equal(run.saved("final", 1), run.saved("final", 0))
-    assert "classifier.0.weight is float64" in run.started[1].text
+    (warning,) = events.warnings_of(run.run / "w1")
+    assert "classifier.0.weight is float64" in warning
 
 
 ACCOUNTANT = """\
