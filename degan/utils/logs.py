@@ -34,7 +34,7 @@ from degan.utils.console import to_nowhere
 LOG = "log.txt"
 # Beside a log: its starts and ends for programs; see `degan.storage.runs.events`.
 EVENTS = "events.jsonl"
-EventName = Literal["started", "finished", "stopped", "failed", "lost"]
+EventName = Literal["started", "finished", "stopped", "failed", "lost", "warning"]
 # What a worker does instead of training steps.
 Activity = Literal["evaluation", "baseline"]
 WARNED = "! "

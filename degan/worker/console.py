@@ -103,6 +103,9 @@ class Console(Log):
         super().__init__(self._stderr)
         self._is_json = is_json
         self._seats: list[str] = []
+        # For a script, whose checks cannot run in the launcher.
+        self.records_warnings = False
+        self._warnings: list[str] = []
 
     @property
     def is_launched(self) -> bool:
@@ -131,9 +134,15 @@ class Console(Log):
     def _record_in(self, folder: Path) -> None:
         self._events = folder / EVENTS
         self.record("started")
+        # Readers ignore the events before a start.
+        for warning in self._warnings:
+            self.record("warning", why=warning)
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:
         """Show and log a text, in which workers have the names of their seats."""
+        if kind == "warning" and self.records_warnings:
+            self._warnings.append(named(text, self._seats))
+            self.record("warning", why=self._warnings[-1])
         super().write(kind, named(text, self._seats), **fields)
 
     def error(self, text: str) -> None:

@@ -159,6 +159,18 @@ def _log_new(output: IO[bytes], said: int, log: Log) -> int:
     return said + len(whole)
 
 
+def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) -> None:
+    """Show each recorded warning once, with the workers that have given it."""
+    found: dict[str, list[str]] = {}
+    for worker in workers:
+        for text in events.warnings_of(folder / f"w{worker}"):
+            found.setdefault(text.removeprefix("warning: "), []).append(f"w{worker}")
+    for text, names in list(found.items())[:most]:
+        log.warn(f"warning of {', '.join(names)}: {text}")
+    if len(found) > most:
+        log.warn(f"{len(found) - most} more warnings are in {folder}/w*/{LOG}")
+
+
 def conclude(
     go_on: str,
     folder: Path,
@@ -182,6 +194,7 @@ def conclude(
     if cost := table.cost(board):
         log.log(cost)
     report()
+    _log_warnings(folder, [row.worker for row in board.rows], log)
     # After `degan stop` all workers end with exit code 0, before the last step.
     is_stopped = ending.exit_code == 0 and any(
         (end := events.end_of_worker(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows

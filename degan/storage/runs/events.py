@@ -6,6 +6,7 @@
 | a worker's | finished, stopped | | it has ended in order: at the last step, or before |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done | it runs an `evaluation` or trains its `baseline`, until the next event |
+| a worker's | warning | why | a script's worker has warned |
 | the launcher's | lost | worker | it was killed, or ended alone; the others continue |
 | the launcher's | failed | worker, why | it is the cause of the run's exit code |
 | the launcher's | stopped | worker | it was ended on request, before it could save |
@@ -43,6 +44,12 @@ def end_of_worker(folder: Path) -> Event | None:
     return next(reversed(_since_start(_from_worker_log(folder) if found is None else found)), None)
 
 
+def warnings_of(folder: Path) -> list[str]:
+    """The distinct warnings that the worker of a folder has recorded since its last start."""
+    found = _since_start(_read(folder, ignored=()) or [])
+    return list(dict.fromkeys(event.why for event in found if event.name == "warning"))
+
+
 class Activities:
     """Follows what the worker of a folder does instead of training steps.
 
@@ -59,7 +66,7 @@ class Activities:
     def update(self) -> None:
         """Read the new events."""
         for lines in self._tail.batches():
-            if lines:
+            if lines := [line for line in lines if line.get("event") != "warning"]:
                 self._take(lines[-1])
 
     def _take(self, line: Line) -> None:
@@ -68,12 +75,12 @@ class Activities:
         self.done = done if isinstance(done, float) else None
 
 
-def _read(folder: Path) -> list[Event] | None:
+def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning")) -> list[Event] | None:
     try:
         lines = read_lines(folder / EVENTS)
     except OSError:
         return None
-    lines = [line for line in lines if line.get("event") != "activity"]
+    lines = [line for line in lines if line.get("event") not in ignored]
     return [Event(str(line.get("event")), whole(line.get("worker")), str(line.get("why", ""))) for line in lines]
 
 
