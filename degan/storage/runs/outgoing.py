@@ -46,6 +46,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.images import FAKES
+from degan.storage.runs.statistics import Answer, Share
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)
@@ -64,6 +65,7 @@ class WithNoise(enum.Enum):
     DERIVED = "computed from noised vectors only"
     WITHHELD = "not sent"
     EXACT = "sent as it is, so no epsilon is stated"
+    BY_POLICY = "only if the site's policy says so; no epsilon covers it"
 
 
 class Reader(enum.Enum):
@@ -618,6 +620,35 @@ KINDS = (
         WithNoise.PUBLIC,
     ),
     Kind(
+        ("service",),
+        "that its service is online, each experiment's state, and why it declines one",
+        "`degan serve`; in its log",
+        lambda settings: False,
+        WithNoise.PUBLIC,
+    ),
+    Kind(
+        ("stats",),
+        "without its small classes: samples, patients, brightness, contrast and colour by class, image sizes, "
+        "intensity histograms, and counts of what is left out",
+        "`degan stats`, with the policy `stats: site`",
+        lambda settings: False,
+        WithNoise.BY_POLICY,
+    ),
+    Kind(
+        ("masked_stats",),
+        "its statistics, masked so that only their total can be read; and that total",
+        "`degan stats`, with the policy `stats: sum`",
+        lambda settings: False,
+        WithNoise.BY_POLICY,
+    ),
+    Kind(
+        ("stats_offer",),
+        "its signed public keys and conditions for a sum, or why it sends no statistics, such as too few patients",
+        "`degan stats`",
+        lambda settings: False,
+        WithNoise.BY_POLICY,
+    ),
+    Kind(
         ("connection",),
         "this machine's network address, the names of the run, the worker and its streams, and the time and size of "
         "each message",
@@ -659,6 +690,16 @@ def sent_in(settings: Experiment) -> list[Kind]:
     return [
         kind for kind in kinds if kind.is_sent(settings) and not (is_noisy and kind.with_noise is WithNoise.WITHHELD)
     ]
+
+
+def of_statistics(share: Share) -> list[Kind]:
+    """The kinds that a site with this policy may send for `degan stats`, and no others."""
+    return [BY_NAME["stats" if share == "site" else "masked_stats"], BY_NAME["stats_offer"]]
+
+
+def kind_of_answer(answer: Answer) -> str:
+    """The kind of a message of `degan stats`, by the most that it reveals."""
+    return "stats" if answer.summary else "masked_stats" if answer.masked or answer.total else "stats_offer"
 
 
 def is_sent(settings: Experiment, name: str) -> bool:

@@ -1,0 +1,221 @@
+"""The sites whose statistics differ from the others', each difference as a sentence. No I/O.
+
+A difference must be both large and beyond chance, and must hold against most of the other columns, so one odd site
+does not make all others odd. Intensities are compared within each class, because sites that differ only in their
+class shares differ in their overall intensities too. Chance is judged by patients, not by images.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from scipy.special import betainc
+
+from degan.storage.runs.statistics import FEATURES, SIZE_EDGES, ClassSummary, Omission, Summary
+
+# An intensity differs by so many standard errors, standard deviations between patients, and grey levels of 255.
+MIN_Z, MIN_EFFECT, MIN_LEVELS = 4.0, 0.5, 3.0
+# The share of a class, or of what is left out, differs by this factor.
+MIN_RATIO = 2.0
+MAX_P_OF_NONE, MAX_P_OF_SHARE = 1e-2, 1e-4
+MIN_SIZE_RATIO = 1.1
+# Left out as a share of the used samples.
+MIN_LOSS = 0.1
+LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
+MOST_NAMES = 8
+# For a lower and for a higher value of each feature.
+WORDS = {
+    "brightness": ("darker images", "brighter images"),
+    "contrast": ("images of lower contrast", "images of higher contrast"),
+    "red": ("less red images", "redder images"),
+    "blue": ("less blue images", "bluer images"),
+}
+
+Columns = Mapping[str, Summary]
+# How much the first summary exceeds the second: 0 if they do not differ, None if they cannot be compared.
+Comparison = Callable[[Summary, Summary], float | None]
+
+
+class Difference(NamedTuple):
+    """`topic` is `classes`, `sizes`, `colour`, `left out`, or one of `FEATURES`."""
+
+    site: str
+    topic: str
+    text: str
+
+
+def find(columns: Columns) -> list[Difference]:
+    """All differences, in the order of the columns."""
+    found = [*_of_classes(columns), *_of_losses(columns)]
+    images = {name: summary for name, summary in columns.items() if summary.has_images}
+    for site, others, _ in _outliers(images, _compare_sizes):
+        theirs = _listed(list(dict.fromkeys(size_of(images[other]) for other in others)))
+        text = f"{site} has other image sizes than {_listed(others)}: {size_of(images[site])}, against {theirs}."
+        found.append(Difference(site, "sizes", text))
+    for site, others, sign in _outliers(images, lambda one, other: one.has_colour - other.has_colour):
+        text = f"{site} has {'colour' if sign > 0 else 'grey'} images, unlike {_listed(others)}."
+        found.append(Difference(site, "colour", text))
+
+    # Darker images have less contrast and colour too, so a site gets only the first feature in which it differs.
+    named = {one.site for one in found if one.topic == "colour"}
+    for feature in FEATURES:
+        rest = {name: summary for name, summary in images.items() if name not in named}
+        for site, others, amount in _outliers(rest, _feature_comparison(feature)):
+            words = WORDS[feature][1 if amount > 0 else 0]
+            text = f"{site} has {words} than {_listed(others)}, by {abs(amount):.0f} of 255 levels."
+            found.append(Difference(site, feature, text))
+            named.add(site)
+    return sorted(found, key=lambda one: list(columns).index(one.site))
+
+
+def not_compared(columns: Columns) -> list[str]:
+    """The columns with images that have no shown class in common with another."""
+    images = {name: summary for name, summary in columns.items() if summary.has_images}
+    return [
+        name
+        for name, summary in images.items()
+        if len(columns) > 1 and not any(_common(summary, other) for key, other in images.items() if key != name)
+    ]
+
+
+def size_of(summary: Summary) -> str:
+    """The usual size, or else the commonest bin of the shorter side."""
+    if summary.usual_size:
+        return "{} x {}".format(*summary.usual_size)
+    most = max(summary.sizes)
+    return f"shorter side most often {size_bin(summary.sizes.index(most))}" if most else "various"
+
+
+def size_bin(number: int) -> str:
+    is_last = number == len(SIZE_EDGES) - 1
+    return f"{SIZE_EDGES[number]}+" if is_last else f"{SIZE_EDGES[number]}–{SIZE_EDGES[number + 1] - 1}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    if len(names) > MOST_NAMES:
+        names = [*names[: MOST_NAMES - 1], f"{len(names) - MOST_NAMES + 1} more"]
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+
+
+def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list[str], float]]:
+    """Each column that differs in one direction from most comparable ones: those, and the mean difference."""
+    candidates = []
+    for site, summary in columns.items():
+        compared = {name: compare(summary, other) for name, other in columns.items() if name != site}
+        amounts = {name: amount for name, amount in compared.items() if amount is not None}
+        for sign in (-1, 1):
+            others = [name for name, amount in amounts.items() if sign * amount > 0]
+            if 2 * len(others) > len(amounts):
+                candidates.append((site, others, sum(amounts[name] for name in others) / len(others)))
+
+    # A pair that differs is named once.
+    pairs: set[frozenset[str]] = set()
+    for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), one[2])):
+        own = {frozenset((site, other)) for other in others}
+        if not own <= pairs:
+            yield site, others, amount
+        pairs |= own
+
+
+def _common(one: Summary, other: Summary) -> list[tuple[ClassSummary, ClassSummary]]:
+    theirs = {each.name: each for each in other.classes if each.patients}
+    return [(mine, theirs[mine.name]) for mine in one.classes if mine.patients and mine.name in theirs]
+
+
+def _feature_comparison(feature: str) -> Comparison:
+    index = FEATURES.index(feature)
+
+    def compare(one: Summary, other: Summary) -> float | None:
+        pairs = _common(one, other)
+        if not pairs:
+            return None
+        weights = [a.patients * b.patients / (a.patients + b.patients) for a, b in pairs]
+        total = sum(weights)
+        difference = error_variance = variance = 0.0
+        for (a, b), weight in zip(pairs, weights, strict=True):
+            share = weight / total
+            difference += share * (a.means[index] - b.means[index])
+            error_variance += share**2 * sum(side.deviations[index] ** 2 / (side.patients - 1) for side in (a, b))
+            variance += share * (a.deviations[index] ** 2 + b.deviations[index] ** 2) / 2
+        least = max(MIN_Z * math.sqrt(error_variance), MIN_EFFECT * math.sqrt(variance), MIN_LEVELS)
+        return difference if abs(difference) >= least else 0.0
+
+    return compare
+
+
+def _compare_sizes(one: Summary, other: Summary) -> float:
+    if one.usual_size and other.usual_size:
+        ratios = [max(sides) / max(1, min(sides)) for sides in zip(one.usual_size, other.usual_size, strict=True)]
+        return float(max(ratios) >= MIN_SIZE_RATIO)
+    # What rounding and suppression hide may all overlap. A sum of sites has no usual size, and is always compared so.
+    mine, theirs = ([count / summary.samples for count in summary.sizes] for summary in (one, other))
+    overlap = sum(map(min, mine, theirs)) + (1 - sum(mine)) + (1 - sum(theirs))
+    return float(overlap < 0.5)
+
+
+def _patients_of(summary: Summary, name: str, is_upper: bool) -> float:
+    """The samples of a class in units of patients; of a suppressed class a bound."""
+    one = next((one for one in summary.classes if one.name == name), ClassSummary(name))
+    if one.is_suppressed:
+        return summary.min_count - 1 if is_upper else 1
+    return one.samples * summary.patients / summary.samples
+
+
+def _class_comparison(name: str) -> Comparison:
+    def is_rarer(one: Summary, other: Summary) -> bool:
+        mine, theirs = _patients_of(one, name, is_upper=True), _patients_of(other, name, is_upper=False)
+        return mine > 0 and theirs / other.patients >= MIN_RATIO * mine / one.patients
+
+    return lambda one, other: is_rarer(other, one) - is_rarer(one, other)
+
+
+def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
+    """The binomial probability of so few, or so many, of a class's patients at one site, if all had equal shares."""
+    mine = _patients_of(summary, name, is_upper=is_rarer)
+    theirs = sum(_patients_of(other, name, is_upper=not is_rarer) for other in others)
+    share = summary.patients / (summary.patients + sum(other.patients for other in others))
+    few, many, of_many = (mine, theirs, 1 - share) if is_rarer else (theirs, mine, share)
+    return float(betainc(many, few + 1, of_many)) if many else 1.0
+
+
+def _of_classes(columns: Columns) -> Iterator[Difference]:
+    names = list(dict.fromkeys(one.name for summary in columns.values() for one in summary.classes))
+    others = {site: [other for key, other in columns.items() if key != site] for site in columns}
+    complete = {}
+    for site, summary in columns.items():
+        absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
+        if lacking := [name for name in absent if _chance(summary, others[site], name, True) < MAX_P_OF_NONE]:
+            # A sum has no trace of the classes that its sites have suppressed.
+            verb = "has no samples of" if summary.sites == 1 else "has too few patients to show of"
+            yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
+        else:
+            complete[site] = summary
+
+    # At a site that lacks classes, all other shares are larger.
+    shares: dict[tuple[str, bool], list[str]] = {}
+    for name in names:
+        for site, _, sign in _outliers(complete, _class_comparison(name)):
+            rest = [other for key, other in complete.items() if key != site]
+            if _chance(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
+                shares.setdefault((site, sign < 0), []).append(name)
+    for (site, is_rarer), unusual in shares.items():
+        text = f"{site} has {'at most half' if is_rarer else 'at least twice'} the usual share of {_listed(unusual)}."
+        yield Difference(site, "classes", text)
+
+
+def _of_losses(columns: Columns) -> Iterator[Difference]:
+    def lost(summary: Summary) -> dict[Omission, int]:
+        return {reason: count for reason, count in zip(Omission, summary.left_out, strict=True) if reason in LOSSES}
+
+    def loses_more(one: Summary, other: Summary) -> float:
+        mine = sum(lost(one).values()) / one.samples
+        at_most = (sum(lost(other).values()) + (other.min_count - 1) * other.sites) / other.samples
+        return float(mine >= max(MIN_LOSS, MIN_RATIO * at_most))
+
+    for site, _, _ in _outliers(columns, loses_more):
+        counts = lost(columns[site])
+        reason = max(counts, key=counts.__getitem__).value
+        text = f"{site} leaves out {sum(counts.values()):,} samples or more, and uses {columns[site].samples:,}"
+        yield Difference(site, "left out", f"{text} (mostly: {reason}).")

@@ -1,0 +1,210 @@
+"""The statistics of a study's sites, as tables for the terminal and as a page."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from degan.reports import site_differences, svg
+from degan.reports.blocks import Alert, Block, Cell, Figure, Grid, Heading, Legend, Table
+from degan.reports.page import page_of
+from degan.reports.site_differences import size_bin, size_of
+from degan.storage.runs.statistics import (
+    ALL_SAMPLES,
+    BINS,
+    FEATURES,
+    SIZE_EDGES,
+    ClassSummary,
+    Omission,
+    Statistics,
+    Summary,
+)
+
+UNKNOWN = "–"
+NO_DIFFERENCE = "No site differs clearly from the others."
+
+
+def page(statistics: Statistics) -> str:
+    """The HTML page."""
+    columns = statistics.columns
+    differences = [one.text for one in site_differences.find(columns)]
+    blocks: list[Block] = [
+        Alert(differences) if differences else _without_differences(statistics),
+        *_of_seats(statistics),
+        Grid(list(_tables(statistics)), "wide"),
+        *_histograms(statistics),
+        Heading("Notes"),
+        *_notes(statistics),
+    ]
+    answered = len(statistics.sites) + len(statistics.summed)
+    subtitle = f"statistics of {answered} of {answered + len(statistics.missing)} sites"
+    return page_of(statistics.study, subtitle, "degan stats", blocks)
+
+
+def text(statistics: Statistics) -> str:
+    """The same without the histograms, as plain text."""
+    rows: list[list[str]] = []
+    for table in _tables(statistics):
+        head = [table.title.lower(), *map(_plain, table.head[1:])]
+        rows += [head, *([f"  {_plain(first)}", *map(_plain, rest)] for first, *rest in table.rows), [""] * len(head)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join([first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])]).rstrip() for first, *rest in rows]
+
+    differences = [f"! {one.text}" for one in site_differences.find(statistics.columns)]
+    lines += [note.replace("`", "") for note in _notes(statistics)]
+    return "\n".join([*lines, "", *_of_seats(statistics), *(differences or [_without_differences(statistics)])])
+
+
+def _plain(cell: Cell | str) -> str:
+    shown = cell if isinstance(cell, str) else cell.text
+    return "".join(character if character.isprintable() else "?" for character in shown)
+
+
+def _without_differences(statistics: Statistics) -> str:
+    return NO_DIFFERENCE if len(statistics.columns) > 1 else "There are no two columns to compare."
+
+
+def _of_seats(statistics: Statistics) -> Iterator[str]:
+    if statistics.summed:
+        yield f"The sum is of {', '.join(statistics.summed)}. A difference among these sites cannot be seen."
+    yield from (f"{seat} is not included: {reason}." for seat, reason in statistics.missing.items())
+
+
+def _rounded(count: int, summary: Summary) -> str:
+    """A count that each term has rounded down."""
+    if summary.sites > 1:
+        return f"≥{count:,}" if count else f"<{summary.min_count} each"
+    return f"{count:,}–{count + summary.min_count - 1:,}" if count else f"<{summary.min_count}"
+
+
+def _total(count: int, summary: Summary) -> str:
+    """A count without the suppressed classes, of which a sum may always have some."""
+    if summary.is_rounded:
+        return _rounded(count, summary)
+    is_undeclared = summary.classes[0].name == ALL_SAMPLES
+    is_lower_bound = summary.sites > 1 or is_undeclared or any(one.is_suppressed for one in summary.classes)
+    return f"{'≥' * is_lower_bound}{count:,}"
+
+
+def _mean_of(feature: str, summary: Summary) -> str:
+    index, shown = FEATURES.index(feature), [one for one in summary.classes if one.patients]
+    # The patients of a class are rounded, and its samples are not.
+    return f"{sum(one.samples * one.means[index] for one in shown) / summary.samples:.1f}"
+
+
+def _class_cell(summary: Summary, name: str, shown: Callable[[ClassSummary], str], is_count: bool) -> Cell | str:
+    one = next((one for one in summary.classes if one.name == name), None)
+    if one is None or not (one.samples or is_count):
+        return UNKNOWN
+    if one.is_suppressed:
+        return Cell("few", css="doubt", tip=f"1 to {summary.min_count - 1} patients")
+    if not one.samples:
+        return Cell("0" if summary.sites == 1 else "few/0", css="bad")
+    return shown(one)
+
+
+def _tables(statistics: Statistics) -> Iterator[Table]:
+    summaries = list(statistics.columns.values())
+    head = ["", *statistics.columns]
+
+    def table(title: str, rows: list[list[Cell | str]]) -> Table:
+        return Table(head, rows, title, css="dense by-site")
+
+    def row(name: str, value: Callable[[Summary], Cell | str], is_of_images: bool = False) -> list[Cell | str]:
+        return [name, *(value(one) if one.has_images or not is_of_images else UNKNOWN for one in summaries)]
+
+    def by_class(shown: Callable[[ClassSummary, Summary], str], is_count: bool = True) -> list[list[Cell | str]]:
+        def of_class(name: str) -> list[Cell | str]:
+            return row(name, lambda of: _class_cell(of, name, lambda one: shown(one, of), is_count), not is_count)
+
+        return list(map(of_class, names))
+
+    names = list(dict.fromkeys(one.name for summary in summaries for one in summary.classes))
+    has_images = any(one.has_images for one in summaries)
+    rows = [
+        row("samples", lambda one: _total(one.samples, one)),
+        row("patients", lambda one: _total(one.patients, one) if one.names_patients else "no IDs"),
+    ]
+    if has_images:
+        rows += [
+            row("usual size", lambda one: size_of(one) if one.usual_size else UNKNOWN, True),
+            row("colour", lambda one: "yes" if one.has_colour else "no", True),
+            row("brightness", lambda one: _mean_of("brightness", one), True),
+            row("contrast", lambda one: _mean_of("contrast", one), True),
+        ]
+    yield table("Overview", rows)
+
+    if names != [ALL_SAMPLES]:
+        yield table("Samples by class", by_class(_of_class))
+        if any(one.names_patients for one in summaries):
+            patients = by_class(lambda one, of: _rounded(one.patients, of) if of.names_patients else UNKNOWN)
+            yield table("Patients by class", patients)
+        if has_images:
+            yield table("Brightness by class", by_class(lambda one, _: f"{one.means[0]:.1f}", is_count=False))
+
+    def of_size(number: int) -> list[Cell | str]:
+        # A bin of few patients may hold many samples.
+        return row(
+            size_bin(number), lambda one: _rounded(one.sizes[number], one) if one.sizes[number] else "few/0", True
+        )
+
+    def of_omission(number: int, reason: Omission) -> list[Cell | str]:
+        return row(reason.value, lambda one: _rounded(one.left_out[number], one))
+
+    bins = [number for number in range(len(SIZE_EDGES)) if any(one.sizes and one.sizes[number] for one in summaries)]
+    if bins:
+        yield table("Shorter side in pixels", list(map(of_size, bins)))
+    reasons = [(number, why) for number, why in enumerate(Omission) if any(one.left_out[number] for one in summaries)]
+    left_out = [of_omission(*reason) for reason in reasons]
+    yield table("Left out", left_out or [row("for each reason", lambda one: _rounded(0, one))])
+
+
+def _of_class(one: ClassSummary, summary: Summary) -> str:
+    if summary.is_rounded:
+        return _rounded(one.samples, summary)
+    return f"{'≥' * (summary.sites > 1)}{one.samples:,}"
+
+
+def _histograms(statistics: Statistics) -> Iterator[Block]:
+    images = [(index, name, one) for index, (name, one) in enumerate(statistics.columns.items()) if one.has_images]
+    if not images:
+        return
+    titles = ("Red", "Green", "Blue") if any(one.has_colour for _, _, one in images) else ("Grey",)
+    centres = [(number + 0.5) * 256 / BINS - 0.5 for number in range(BINS)]
+    figures = []
+    for channel, title in enumerate(titles):
+        chart = svg.chart(
+            [(index, name, list(zip(centres, one.histograms[channel], strict=True))) for index, name, one in images],
+            x_label="value",
+            x_text="{:.0f}".format,
+            y_text=lambda share: f"{100 * share:.3g}%",
+            describe=f"{title} values: the share of each site's pixels",
+            from_zero=True,
+        )
+        figures.append(Figure(title, chart))
+    yield Heading("Intensities")
+    yield Legend([(index, name, "") for index, name, _ in images])
+    yield Grid(figures)
+
+
+def _notes(statistics: Statistics) -> Iterator[str]:
+    summaries = statistics.columns.values()
+    least = " or ".join(map(str, sorted({one.min_count for one in summaries})))
+    yield (
+        f"A class with fewer than {least} patients at a site (few) is in no figure. Unless patients are named, each "
+        "image or volume counts as one. Ranges and ≥ mark counts that are rounded down or lack such classes."
+    )
+    if any(one.classes[0].name == ALL_SAMPLES for one in summaries):
+        yield "For counts by class, declare `data.classes`: a site's own labels never leave it."
+    if any(one.has_images for one in summaries):
+        yield (
+            "Intensities are those that the model gets, from 0 to 255; sites are compared within each class. "
+            "Histograms omit values that few patients have."
+        )
+    if others := [name for name, one in statistics.columns.items() if not one.has_images]:
+        yield f"The samples of {', '.join(others)} are not read as images, so they are only counted."
+    if alone := site_differences.not_compared(statistics.columns):
+        yield f"The intensities of {', '.join(alone)} are not compared: no other column shows the same classes."
+    declared = dict.fromkeys(one.name for summary in summaries for one in summary.classes)
+    held = {one.name for summary in summaries for one in summary.classes if one.samples}
+    if nowhere := [name for name in declared if name not in held]:
+        yield f"No site has enough patients to show of: {', '.join(nowhere)}."

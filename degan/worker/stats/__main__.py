@@ -1,0 +1,160 @@
+"""`python -m degan.worker.stats N`: a site's answer to `degan stats`. The site's service starts it."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+
+import degan.settings
+from degan import user_code
+from degan.errors import UsageError
+from degan.runtime import connect
+from degan.runtime.final_model import STUDY_MARK_S
+from degan.runtime.gate import Gate
+from degan.runtime.secure_sum.masks import Keyring
+from degan.settings.peers_wording import in_degans_words
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.privacy import LEAST_SITES
+from degan.storage.runs import outgoing, statistics
+from degan.storage.runs.identities import Identities
+from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Answer, Refusal, Share
+from degan.utils import console
+from degan.utils.atomic import write_whole
+from degan.worker.console import Console
+from degan.worker.stats.masked_sum import Answers, MaskedSum
+from degan.worker.stats.summarise import summarise
+from peers.errors import PeersError
+
+POLL_S = 0.2
+# In the run folder: the summary that this site has sent, or has added to a sum.
+COPY = "statistics.json"
+
+
+class RelayBoard:
+    """The answers at the relay; see `degan.worker.stats.masked_sum.Board`.
+
+    Args:
+        absent: returns the workers that will not answer.
+    """
+
+    def __init__(self, gate: Gate, settings: Experiment, absent: Callable[[], Collection[int]]):
+        self._gate = gate
+        self._seats = seats_of(settings)
+        self._timeout_s = settings.bus.stall_timeout_s
+        self._absent = absent
+
+    def post(self, answer: Answer) -> None:
+        kind = outgoing.kind_of_answer(answer)
+        self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_S)
+
+    def read(self) -> Answers:
+        answers = {worker: statistics.decode(message) for worker, message in sorted(self._gate.finished().items())}
+        return {self._seats[worker]: answer for worker, answer in answers.items() if answer is not None}
+
+    def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:
+        deadline_s = time.monotonic() + self._timeout_s
+        while True:
+            # A site that has answered and ended counts as absent, so the answers are read second.
+            absent = {seat for worker, seat in enumerate(self._seats) if worker in self._absent()}
+            answers = self.read()
+            # No answers at all: the relay is away, since this site has posted one.
+            if answers and set(awaited(answers)) <= absent or time.monotonic() > deadline_s:
+                return answers
+            time.sleep(POLL_S)
+
+
+def answer(
+    settings: Experiment, worker: int, board: RelayBoard, options: argparse.Namespace, log: Callable[[str], None]
+) -> None:
+    """Answer one request. Raises UsageError, PeersError."""
+    before = board.read().get(seats_of(settings)[worker], Answer())
+    if before.is_final or before.masked:
+        # A second term could be masked for another cohort.
+        board.post(before if before.is_final else msgspec.structs.replace(before, refusal=Refusal.INCOMPLETE))
+        return
+
+    summary = summarise(settings, worker, options.min_count)
+    if summary is None:
+        final = Answer(refusal=Refusal.FEW_PATIENTS)
+    else:
+        write_whole(options.out / COPY, msgspec.json.format(msgspec.json.encode(summary)))
+        final = Answer(summary=summary)
+    if summary is not None and options.share == "sum":
+        keyring = _keyring(settings, worker, options, log)
+        final = MaskedSum(summary, keyring, settings.name, options.site_folder, board, log).run()
+    board.post(final)
+
+    if final.refusal is not None:
+        log(f"this site has no part in the statistics: {final.refusal.value}")
+    else:
+        how = f"in a sum of {', '.join(final.cohort)}" if final.total else "for the organiser and the other sites"
+        log(f"sent {options.out / COPY}, {how}")
+
+
+def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]) -> Keyring:
+    privacy = settings.privacy
+    least = max(LEAST_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
+    of_sum = msgspec.structs.replace(settings, privacy=msgspec.structs.replace(privacy, secure_sum=least))
+    return Keyring(of_sum, worker, 1, Identities(settings, worker, options.site_folder), log)
+
+
+def _absent() -> list[int]:
+    """The workers that the service does not expect."""
+    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
+        return msgspec.json.decode(Path(os.environ["DEGAN_ABSENT"]).read_bytes(), type=list[int])
+    return []
+
+
+def main(argv: Sequence[str]) -> int:
+    """Returns the exit code: 0 once this site has answered, also with a refusal."""
+    return console.run("degan", lambda: _run(argv))
+
+
+def _run(argv: Sequence[str]) -> int:
+    parser = console.Parser(prog="python -m degan.worker.stats", description=__doc__)
+    parser.add_argument("worker", type=int)
+    parser.add_argument("--config", required=True, metavar="FILE")
+    parser.add_argument("--out", required=True, type=Path, metavar="DIR", help="the run folder")
+    parser.add_argument("--site-folder", required=True, type=Path, metavar="DIR", help="outlives the request")
+    parser.add_argument("--set", action="append", default=[], metavar="a.b=c")
+    parser.add_argument("--code", metavar="FILE")
+    parser.add_argument("--share", required=True, choices=get_args(Share))
+    parser.add_argument("--min-count", type=int, default=MIN_COUNT)
+    parser.add_argument("--min-sites", type=int, default=LEAST_SITES)
+    options = parser.parse_args(argv)
+    if options.min_count < LOWEST_MIN_COUNT:
+        raise UsageError(f"min_count: expected at least {LOWEST_MIN_COUNT}, found {options.min_count}; raise it")
+
+    worker = options.worker
+    settings = degan.settings.load(options.config, [*options.set, "run.record=true"], code=options.code).at_site(worker)
+    statistics.check(settings)
+    home = options.out / f"w{worker}"
+    home.mkdir(parents=True, exist_ok=True)
+    log = Console()
+    log.belong_to(worker, settings.seats)
+    log.log_to(home / "log.txt")
+    if settings.data.name == "own":
+        user_code.use(options.code)
+
+    with in_degans_words(is_site=True):
+        try:
+            kinds = outgoing.of_statistics(options.share)
+            with contextlib.closing(connect.open_briefly(settings, worker, home, kinds)) as gate:
+                answer(settings, worker, RelayBoard(gate, settings, _absent), options, log.log)
+        except PeersError as error:
+            raise UsageError(str(error)) from None
+    log.record("finished")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

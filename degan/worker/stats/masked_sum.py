@@ -1,0 +1,219 @@
+"""The sum of several sites' summaries, with the pair masks of `degan.runtime.secure_sum`.
+
+    offer   each site posts its card, and waits until every other seat has answered or is absent
+    mask    the first of the cohort posts the cohort and its masked term; the others adopt that cohort
+    total   each site adds all terms, and posts the sum for the organiser
+
+Invariants:
+
+1. Only sites that share nothing but a sum are in it. A term that the organiser knows would hide no other.
+2. A process masks its term once. Terms that were masked for different cohorts do not cancel.
+3. A site is only ever in sums over the same sites, because the difference of two sums would reveal the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+import numpy as np
+
+from degan.errors import UsageError
+from degan.runtime.secure_sum.before_training import LIMBS, masked, total_of
+from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError, sha256
+from degan.storage.runs.identities import UntrustedError
+from degan.storage.runs.statistics import (
+    BINS,
+    CHANNELS,
+    FEATURES,
+    SIZE_EDGES,
+    Answer,
+    ClassSummary,
+    Offer,
+    Omission,
+    Refusal,
+    Summary,
+)
+from degan.utils.atomic import write_whole
+
+# In the site's folder: the seats of the sums that it has been in.
+EARLIER = "summed-with.json"
+
+Answers = Mapping[str, Answer]
+
+
+class Board(Protocol):
+    """The answers of all seats to one request."""
+
+    def post(self, answer: Answer) -> None:
+        """Replace this site's answer."""
+
+    def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:
+        """The answers, once no seat that may still answer is `awaited`, or after a timeout."""
+
+
+def to_vector(summary: Summary) -> np.ndarray:
+    """The terms whose sums give a summary again; their number depends on the layout alone."""
+    values: list[float] = [summary.patients, summary.names_patients, *summary.left_out, *summary.sizes]
+    values += [summary.samples * share for row in summary.histograms for share in row]
+    for one in summary.classes:
+        values += [one.samples, one.patients]
+        if summary.has_images:
+            means, deviations = np.array([one.means, one.deviations]) if one.samples else np.zeros((2, len(FEATURES)))
+            values += [*(one.patients * means), *(one.patients * (means**2 + deviations**2))]
+    return np.array(values, np.float64)
+
+
+def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -> Summary:
+    """The summary of a sum of `to_vector` over so many sites."""
+    lengths = [2, len(Omission), *([len(SIZE_EDGES), CHANNELS * BINS] if like.has_images else [0, 0])]
+    (patients, naming), left_out, sizes, pixels, rows = np.split(vector, np.cumsum(lengths))
+    classes = []
+    for one, row in zip(like.classes, rows.reshape(len(like.classes), -1), strict=True):
+        means, squares = row[2:].reshape(2, -1) / row[1] if row[1] else np.zeros((2, 0))
+        deviations = np.sqrt(np.maximum(0, squares - means**2))
+        moments = tuple(means.round(2).tolist()), tuple(deviations.round(2).tolist())
+        classes.append(ClassSummary(one.name, round(row[0]), round(row[1]), False, *moments))
+
+    shares = pixels.reshape(-1, BINS) / sum(one.samples for one in classes)
+    return Summary(
+        min_count=min_count,
+        classes=tuple(classes),
+        patients=round(patients),
+        names_patients=round(naming) == sites,
+        is_rounded=like.is_rounded,
+        left_out=tuple(map(round, left_out)),
+        sizes=tuple(map(round, sizes)),
+        histograms=tuple(map(tuple, shares.round(5).tolist())),
+        sites=sites,
+    )
+
+
+def choose_cohort(offers: Mapping[str, Offer]) -> list[str]:
+    """The largest group of sites that all accept a sum over it, in the order of `offers`; empty if there is none."""
+    groups: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    for seat, offer in offers.items():
+        groups.setdefault((offer.layout, offer.earlier), []).append(seat)
+
+    cohorts = []
+    for (_, earlier), seats in groups.items():
+        while any(offers[seat].min_sites > len(seats) for seat in seats):
+            seats = [seat for seat in seats if offers[seat].min_sites <= len(seats)]
+        if not earlier or set(earlier) == set(seats):
+            cohorts.append(seats)
+    return max(cohorts, key=len, default=[])
+
+
+class MaskedSum:
+    """One site's part in the sum.
+
+    Args:
+        request: its name; the masks depend on it.
+        folder: the site's, which outlives the request.
+    """
+
+    def __init__(
+        self, summary: Summary, keyring: Keyring, request: str, folder: Path, board: Board, log: Callable[[str], None]
+    ):
+        self._summary = summary
+        self._keyring = keyring
+        self._request = request
+        self._earlier_file = folder / EARLIER
+        self._board = board
+        self._log = log
+        self._seat = keyring.card.seat
+
+        layout = json.dumps([[one.name for one in summary.classes], summary.has_images, summary.is_rounded])
+        card = msgspec.msgpack.encode(keyring.card)
+        self._offer = Offer(card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._earlier())
+
+    def run(self) -> Answer:
+        """Post all messages but the final one, which is returned. Raises UsageError: the site's files are damaged."""
+        self._board.post(Answer(offer=self._offer))
+        seats = self._keyring.seats
+        answers = self._board.wait(lambda answers: [] if _cohort_in(answers) else set(seats) - set(answers))
+        offers = {seat: offer for seat in seats if seat in answers and (offer := answers[seat].offer)}
+        still_open = {seat: offer for seat, offer in offers.items() if not answers[seat].is_final}
+        cohort = _cohort_in(answers) or {seat: offers[seat].card for seat in choose_cohort(still_open)}
+        first = next(iter(cohort), self._seat)
+        if self._seat in cohort and first != self._seat:
+            answers = self._board.wait(
+                lambda answers: [] if _cohort_in(answers) or answers.get(first, Answer()).is_final else [first]
+            )
+            cohort = _cohort_in(answers)
+            if not cohort:
+                return Answer(refusal=Refusal.INCOMPLETE)
+
+        if refusal := self._check(cohort, offers):
+            # The offer stays, so that the others find the same reason.
+            return Answer(offer=self._offer, refusal=refusal)
+        try:
+            cards = [msgspec.msgpack.decode(card, type=Card) for card in cohort.values()]
+            if [card.seat for card in cards] != list(cohort):
+                raise RefusedError("a card is of another seat")
+            masks = self._keyring.pair_masks(cards, ["statistics", self._request, self._offer.layout])
+        except (RefusedError, UntrustedError, msgspec.MsgspecError) as error:
+            self._log(f"warning: this site takes no part in the sum: {error}")
+            return Answer(refusal=Refusal.UNTRUSTED)
+
+        self._remember(cohort)
+        mine = Answer(offer=self._offer, cohort=cohort, masked=masked(to_vector(self._summary), masks).tobytes())
+        self._board.post(mine)
+        answers = self._board.wait(lambda answers: [seat for seat in cohort if _is_pending(answers.get(seat))])
+        total = self._total(mine, [answers.get(seat, Answer()) for seat in cohort])
+        return msgspec.structs.replace(mine, total=total, refusal=None if total else Refusal.INCOMPLETE)
+
+    def _check(self, cohort: Mapping[str, bytes], offers: Mapping[str, Offer]) -> Refusal | None:
+        """Why this site stays out of a cohort."""
+        mine = self._offer
+        is_member = cohort.get(self._seat) == mine.card
+        if is_member and len(cohort) >= mine.min_sites and set(mine.earlier) in (set(), set(cohort)):
+            return None
+        if not is_member and self._seat in cohort:
+            # This process has restarted, and the key of the old card is gone.
+            return Refusal.INCOMPLETE
+        if cohort and self._seat in choose_cohort(offers) and not is_member:
+            return Refusal.LATE
+
+        alike = [offer for offer in offers.values() if offer.layout == mine.layout]
+        if len(alike) < mine.min_sites:
+            return Refusal.FEW_SITES if len(offers) < mine.min_sites else Refusal.OTHER_DATA
+        if any(offer.earlier for offer in alike):
+            self._log(f"to allow a sum over other sites, each site of the earlier one deletes its {EARLIER}")
+            return Refusal.OTHER_SITES
+        return Refusal.FEW_SITES
+
+    def _total(self, mine: Answer, answers: list[Answer]) -> Summary | None:
+        if any(one.cohort != mine.cohort or len(one.masked) != len(mine.masked) for one in answers):
+            return None
+        vector = total_of([np.frombuffer(one.masked, "<u4").reshape(LIMBS, -1) for one in answers])
+        min_count = max(one.offer.min_count for one in answers if one.offer)
+        with contextlib.suppress(ValueError):
+            return None if vector is None else from_vector(vector, self._summary, len(answers), min_count)
+        return None
+
+    def _earlier(self) -> tuple[str, ...]:
+        try:
+            return msgspec.json.decode(self._earlier_file.read_bytes(), type=tuple[str, ...])
+        except FileNotFoundError:
+            return ()
+        except (OSError, msgspec.DecodeError) as error:
+            raise UsageError(f"cannot read {self._earlier_file}: {error}; restore it, or delete it") from None
+
+    def _remember(self, cohort: Collection[str]) -> None:
+        try:
+            write_whole(self._earlier_file, json.dumps(sorted(cohort)))
+        except OSError as error:
+            raise UsageError(f"cannot write {self._earlier_file}: {error.strerror or error}; free some space") from None
+
+
+def _cohort_in(answers: Answers) -> dict[str, bytes]:
+    return next((answer.cohort for answer in answers.values() if answer.cohort), {})
+
+
+def _is_pending(answer: Answer | None) -> bool:
+    return answer is None or not (answer.masked or answer.is_final)
