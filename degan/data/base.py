@@ -60,6 +60,10 @@ class Source(ABC):
         self.sample_shape = tuple(sample_shape)
         self.people = people
         self.groups = people
+        # For `degan stats`, of the samples as read. Unlike `groups`, a key is the same in all parts; it begins
+        # with a zero byte if the data names the patient. A size is (width, height).
+        self.patient_keys: Sequence[bytes] | None = None
+        self.file_sizes: Sequence[tuple[int, int]] | None = None
         self.data_digest = ""
 
     def __len__(self) -> int:

@@ -182,6 +182,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         firsts: dict[bytes, int] = {}
         groups = np.array([firsts.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
         source.data_digest, source.groups = digests[0], np.repeat(groups, volumes.shape[1])
+        source.patient_keys = [names[number] for number in np.repeat(chosen, volumes.shape[1]).tolist()]
         return source
 
     def read(part: str) -> Source:

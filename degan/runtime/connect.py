@@ -99,7 +99,9 @@ def open_bus(
     return _with_faults(gate, settings) if VARIABLE in os.environ else gate
 
 
-def open_briefly(settings: Experiment, worker: int, home: Path | None = None) -> Bus:
+def open_briefly(
+    settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.Kind] = ()
+) -> Gate:
     """A bus to this worker's own Redis for a few commands outside of the training; it follows nobody.
 
     Raises:
@@ -118,7 +120,7 @@ def open_briefly(settings: Experiment, worker: int, home: Path | None = None) ->
         access=access,
         run_key=run_key,
     )
-    return Gate(bus, settings, home)
+    return Gate(bus, settings, home, kinds)
 
 
 def _new_incarnation(settings: Experiment) -> str:

@@ -87,14 +87,16 @@ class Gate:
     Args:
         bus: the bus below; closed by `close`.
         home: the folder of the worker, for the record; None where there is none.
+        kinds: those that may leave, if not those of the training.
 
     Raises:
         RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
     """
 
-    def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None):
+    def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None, kinds: Iterable[outgoing.Kind] = ()):
         self._bus, self._mode = bus, settings.mode
-        self._allowed = {name: kind.words(settings) for kind in outgoing.sent_in(settings) for name in kind.names}
+        kinds = kinds or outgoing.sent_in(settings)
+        self._allowed = {name: kind.words(settings) for kind in kinds for name in kind.names}
         self._agreed_settings = frozenset(between_workers(settings))
         self._has_secure_sum = settings.privacy.has_secure_sum
         self._hides_host, self._hides_start = bool(settings.seats), settings.has_epsilon
@@ -236,6 +238,11 @@ class Gate:
         if note:
             self._pass("finished", EVERYBODY, note)
         self._bus.mark_finished(note, seconds)
+
+    def leave_statistics(self, kind: str, answer: bytes, seconds: float) -> None:
+        """Leave an answer to `degan stats`. It takes the place of the mark, which all sites can read."""
+        self._pass(kind, EVERYBODY, answer)
+        self._bus.mark_finished(answer, seconds)
 
     def leave_report(self, report: bytes, seconds: float) -> None:
         fields = json.loads(report)

@@ -172,6 +172,10 @@ def _read(
     def read(part: Part) -> FolderSource:
         source = FolderSource(pictures[part], contents[part], common, image_size=min(sizes[0]))
         source.groups = np.array(parts.groups(part == "test", joins_copies=not data.is_private), dtype=np.int64)
+        source.patient_keys = [
+            key for key, is_test in zip(parts.of_patients, parts.is_test, strict=True) if is_test == (part == "test")
+        ]
+        source.file_sizes = [files[one.file].size for one in pictures[part]]
         return source
 
     valid, valid_warnings = None, []
@@ -221,6 +225,8 @@ def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image
         raise DataError(f"it has {min(kinds)}, and the other parts have none; save all images alike")
     source = FolderSource(valid.pictures, _content(valid.pictures, valid.names, files), common, image_size)
     source.groups = np.array(valid.groups(is_test=False))
+    source.patient_keys = valid.of_patients
+    source.file_sizes = [files[one.file].size for one in valid.pictures]
     return source if len(source) else None
 
 
