@@ -1,1 +1,1 @@
-"""Pages made from run folders; no torch."""
+"""HTML reports and comparisons of run folders. This package does not import torch."""

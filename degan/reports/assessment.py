@@ -1,6 +1,6 @@
-"""How the training goes, in a few plain words; and the line of state that has them.
+"""A short assessment of a run's training, and the status line that shows it.
 
-A symptom comes first. Without one, the curve of the principal metric decides: that of the worst worker, as everywhere.
+A symptom takes precedence. Otherwise the worst worker's curve of the principal metric decides.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from degan.storage.runs.facts import Point
 from degan.storage.runs.folder import Run
 from degan.storage.runs.state import State
 
-# Two values are alike within this share of the better one. A distance from samples is noisier than an accuracy.
+# Relative tolerance within which two values count as equal. A sampled distance is noisier than an accuracy.
 ALIKE_DISTANCES, ALIKE = 0.05, 0.01
-# A run still improves where this newest share of its steps has brought a better value.
+# A run is still improving if its best value falls into this last fraction of its steps.
 RECENT = 0.25
 
 
 class Assessment(NamedTuple):
-    """The words, and their colour."""
+    """The text and its colour."""
 
     text: str
     tone: Literal["good", "plain", "doubt", "bad"]
@@ -34,7 +34,6 @@ IMPROVING = Assessment("still improving", "good")
 
 
 def status_of(run: Run, now: State) -> Status:
-    """The line of state of a run."""
     step = now.step
     trained_s = facts.seconds(run)
     unit = Labels.of(run.experiment).step
@@ -61,7 +60,7 @@ def status_of(run: Run, now: State) -> Status:
 
 
 def assessment_of(run: Run) -> Assessment:
-    """The gravest symptom of a run, else the course of its quality."""
+    """The most severe symptom of a run, or else the trend of its principal metric."""
     for symptom in symptoms.of_run(run, run.experiment):
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     name = facts.principal(run) or ""
@@ -70,7 +69,7 @@ def assessment_of(run: Run) -> Assessment:
 
 
 def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None, unit: str = "step") -> Assessment:
-    """The course of the metric `name`, whose points are by rising step; `chosen` is the best on validation data."""
+    """The trend of the metric `name`. `points` are sorted by step; `chosen` is the best on validation data."""
     if not points:
         return Assessment("quality not measured", "plain")
     last = points[-1]

@@ -1,6 +1,6 @@
-"""A page is a list of blocks. `templates/blocks.html` has a macro for each class, by its name.
+"""The building blocks of a page. `templates/blocks.html` has one macro for each class, with the same name.
 
-A plain text is a note; `backticks` in it mark a command. All texts are escaped, except the charts.
+A plain string is a note, in which `backticks` mark code. All text is escaped, except for charts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from degan.storage.runs.images import Picture
 
 @dataclass(frozen=True)
 class Heading:
-    """The title of a section, or with level 3 of a part of it.
+    """A section title, or with level 3 a subsection title.
 
     Attributes:
         switch: the label for steps in the switch between steps and time beside the title; "" for no switch.
@@ -29,14 +29,14 @@ class Heading:
 
 @dataclass(frozen=True)
 class Alert:
-    """Things that have gone wrong, a sentence each."""
+    """A list of problems, one sentence each."""
 
     lines: Sequence[str]
 
 
 @dataclass(frozen=True)
 class Code:
-    """A text with its own lines, such as a log."""
+    """Preformatted text, such as a log."""
 
     text: str
 
@@ -50,16 +50,16 @@ class Files:
 
 @dataclass(frozen=True)
 class Cell:
-    """A table's cell with more than a text.
+    """A table cell with styling.
 
     Attributes:
-        line: the curve whose line stands before the text.
-        before: an earlier value, which an arrow leads from.
-        share: how strongly the cell is coloured, 0 to 1.
-        span: the width of the cell in columns.
-        tip: what a pointer shows.
-        after: a remark behind the text.
-        css: its classes in the style sheet.
+        line: the index of the curve whose swatch precedes the text.
+        before: an earlier value, shown with an arrow to the text.
+        share: the intensity of the background colour, 0 to 1.
+        span: the width in columns.
+        tip: the tooltip.
+        after: a remark after the text.
+        css: its CSS classes.
     """
 
     text: str
@@ -78,11 +78,11 @@ Row: TypeAlias = Sequence[Cell | str]
 
 @dataclass(frozen=True)
 class Table:
-    """Rows below their titles; without titles each row is a name and a text.
+    """A table. Without a head, each row is a name and a value.
 
     Attributes:
-        aside: a remark under the table.
-        css: its classes in the style sheet.
+        aside: a note below the table.
+        css: its CSS classes.
     """
 
     head: Row
@@ -99,7 +99,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Figure:
-    """A line chart with its words.
+    """A chart with its title, legend and note.
 
     Attributes:
         chart: over steps, or over an axis of its own.
@@ -126,7 +126,7 @@ class Legend:
 
 @dataclass(frozen=True)
 class Shown:
-    """A picture with its caption; `anchor` is unique in the page, and opens the picture."""
+    """An image with its caption. `anchor` is unique in the page; linking to it enlarges the image."""
 
     picture: Picture
     anchor: str
@@ -136,10 +136,10 @@ class Shown:
 
 @dataclass(frozen=True)
 class Film:
-    """Samples over the steps with a slider, which begins at the newest; beside them real samples.
+    """Generated samples by step with a slider, which starts at the latest; real samples are shown beside them.
 
     Attributes:
-        empty: the text in place of the frames, where there are none.
+        empty: the text to show if there are no frames.
     """
 
     frames: Sequence[Shown]
@@ -155,9 +155,9 @@ class Status:
     Attributes:
         name: running, finished, stopped or failed.
         why: the cause of a failure.
-        share: of the steps that are done; None where the last step is not known.
-        tone: of the assessment.
-        faults: the words of a link to the faults; "" where there are none.
+        share: the fraction of completed steps; None if the total is unknown.
+        tone: the colour of the assessment.
+        faults: the text of the link to the faults; "" if there are none.
     """
 
     name: str
@@ -172,7 +172,7 @@ class Status:
 
 @dataclass(frozen=True)
 class Grid:
-    """Blocks side by side, as many as the screen has room for; `css` chooses their width."""
+    """A responsive grid of blocks; `css` selects the column width."""
 
     blocks: Sequence[Block]
     css: str = ""
@@ -180,14 +180,14 @@ class Grid:
 
 @dataclass(frozen=True)
 class Fold:
-    """Blocks that a click on the title shows."""
+    """A collapsible group of blocks."""
 
     title: str
     blocks: Sequence[Block]
     is_open: bool = False
 
 
-# None is a block that this run does not have; it is left out.
+# None stands for a block that this run does not have, and is skipped.
 Block: TypeAlias = (
     str | Heading | Alert | Code | Files | Table | Figure | Legend | Shown | Film | Status | Grid | Fold | None
 )

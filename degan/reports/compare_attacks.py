@@ -1,4 +1,4 @@
-"""Utility against attack: what the model of each run is good for, and how well its members are found."""
+"""Utility against attack: each run's metric beside the success of membership inference on it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Attacked:
     Attributes:
         metric, value: its newest metric.
         auc, low, high: of the principal attack, with the 95% interval.
-        linked: the share of the vectors whose senders were found by their data; None where this was not tried.
+        linked: the fraction of vectors traced to their sender; None if that attack was not run.
     """
 
     run: str
@@ -34,7 +34,7 @@ class Attacked:
 
 
 def attacked(groups: Sequence[Group]) -> list[Attacked]:
-    """The runs that were attacked, by their settings."""
+    """The attacked runs, ordered by group."""
     rows = []
     for group in groups:
         for entry in group.entries:
@@ -55,7 +55,7 @@ def attacked(groups: Sequence[Group]) -> list[Attacked]:
 
 
 def attacks_table(rows: Sequence[Attacked]) -> tuple[list[str], list[list[str]]]:
-    """Titles and rows."""
+    """The head and the rows."""
     metric = " or ".join({pretty(row.metric): None for row in rows if row.metric}) or "metric"
     return ["run", "setting", metric, "attack AUC", "95% interval", "senders found"], [
         [

@@ -1,7 +1,7 @@
-"""Several run folders side by side: one row and one curve for each run, and the repeats of a setting together.
+"""The data of a comparison: one row and one curve for each run, with the repeats of a setting grouped.
 
-The figures are those of `degan.storage.runs.facts`. Runs repeat each other when all their settings are the same but the
-seed, the name and the settings that are private to a host, and when their data has the same content.
+The values come from `degan.storage.runs.facts`. Runs are repeats if their data has the same content, and their settings
+differ only in the seed, the name and settings that are private to a host.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from degan.storage.runs.facts import Point
 from degan.storage.runs.folder import Run, check_is_one, read_run
 
 REPEATS = ("name", "seed")
-# The data sets whose name does not tell what is in them.
+# The datasets whose name does not identify their content.
 BROUGHT = ("folder", "own", "femnist", "movielens")
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One run as a row.
+    """One run of a comparison.
 
-    `curves` are by the metric's name. `metric` is the metric of the row, which most of the runs have.
+    `curves` are keyed by metric. `metric` is the one in the run's row, chosen so that most runs have it.
     """
 
     run: Run
@@ -54,7 +54,7 @@ class Entry:
 
     @property
     def best(self) -> float | None:
-        """The metric's value at the best round, as of `degan.storage.runs.facts.best`."""
+        """The metric's value at the best round; see `degan.storage.runs.facts.best`."""
         point = facts.best(self.run, self.metric) if self.metric and self.points else None
         return None if point is None else point.value
 
@@ -65,7 +65,7 @@ class Entry:
 
     @property
     def data(self) -> str:
-        """The data set: `mnist`, `folder 87ff0c9e`. Only runs on the same data can be held against each other."""
+        """The dataset: `mnist`, `folder 87ff0c9e`. Only runs on the same data are comparable."""
         block = self.run.plain.get("data")
         name = str(self.settings.get("data.name", "unknown data"))
         if name not in BROUGHT or not isinstance(block, dict):
@@ -84,10 +84,10 @@ class Entry:
 
 @dataclass(frozen=True)
 class Group:
-    """Runs that repeat one setting with other seeds.
+    """Runs that repeat one setting with different seeds.
 
-    `counted` are the runs in the medians: those that reached their last step, or all where none did; of these those
-    with the records of all workers, or all where none has them.
+    The medians are over `counted`: the completed runs (all, if none completed), and of these the runs that have every
+    worker's records (all, if none has).
     """
 
     label: str
@@ -99,13 +99,13 @@ class Group:
         return [entry for entry in whole if not entry.run.absent] or whole
 
     def spread(self, of: Callable[[Entry], float | None]) -> tuple[float, float, float] | None:
-        """(median, lowest, highest) of a fact over the counted runs that have the fact."""
+        """The median, minimum and maximum of a value over the counted runs that have it."""
         values = [value for entry in self.counted if (value := of(entry)) is not None]
         return (median(values), min(values), max(values)) if values else None
 
 
 def read(folders: Sequence[Path]) -> list[Entry]:
-    """Read run folders without their pictures, in their order; a repeated folder is read once.
+    """Read run folders without their images, in order; a repeated folder is read once.
 
     Raises:
         UsageError: one of them is not a run folder, or there is only one.
@@ -132,7 +132,7 @@ def read(folders: Sequence[Path]) -> list[Entry]:
 
 
 def _data(run: Run) -> dict[str, Any]:
-    """The digest of a shared folder of pictures, as a setting: its path is private to a host, and tells nothing."""
+    """The digest of a shared image folder, as a setting. Its path is private to a host and does not identify it."""
     plain = run.plain.get("data")
     if not isinstance(plain, dict) or plain.get("name") != "folder" or len(run.digests) != 1:
         return {}
@@ -151,7 +151,7 @@ def labels(folders: Sequence[Path]) -> list[str]:
 
 
 def by_data(entries: Sequence[Entry]) -> dict[str, list[Entry]]:
-    """The runs on each data set, in the order of their first runs."""
+    """The runs by dataset, in order of first appearance."""
     sets: dict[str, list[Entry]] = {}
     for entry in entries:
         sets.setdefault(entry.data, []).append(entry)
@@ -159,11 +159,11 @@ def by_data(entries: Sequence[Entry]) -> dict[str, list[Entry]]:
 
 
 def groups(entries: Sequence[Entry]) -> list[Group]:
-    """The runs by their settings, in the order of their first runs."""
+    """The runs grouped by their settings, in order of first appearance."""
     by_settings: dict[str, list[Entry]] = {}
     for at, entry in enumerate(entries):
         same = {key: value for key, value in entry.settings.items() if key not in REPEATS}
-        # A run with unreadable settings is no repeat of another run.
+        # A run with unreadable settings is never grouped with another.
         key = json.dumps([same, entry.data], sort_keys=True, default=str) if same else f"unread {at}"
         by_settings.setdefault(key, []).append(entry)
     named = _described([repeats[0] for repeats in by_settings.values()])
@@ -185,7 +185,7 @@ def differences(entries: Sequence[Entry]) -> dict[str, list[Any]]:
 def _described(entries: Sequence[Entry], most: int = 6) -> list[str]:
     """Each setting in a few words: `federated, sampling balanced, weighting kl`.
 
-    The words are the mode and the settings of the mode that differ between its runs. Other settings are added only
+    A description has the mode and the settings of the mode that differ between its runs. Other settings are added only
     where two descriptions are equal.
     """
     words = [[entry.run.mode] if entry.run.mode else [] for entry in entries]

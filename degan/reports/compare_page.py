@@ -1,6 +1,6 @@
-"""The comparison as one HTML page: for each data set the newest samples and the curves; then the tables of all runs.
+"""The comparison as one HTML page: the latest samples and the curves for each dataset, then tables of all runs.
 
-Runs on different data share no axis. Of many runs the best are drawn, and the tables have all.
+Runs on different data never share an axis. With many runs only the best are drawn; the tables list all.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from degan.storage.runs.facts import Point
 from degan.storage.runs.folder import REALS
 from degan.storage.runs.images import Picture
 
-# Of a data set's runs so many are curves, which is as many as there are styles, and so many show their samples.
+# For each dataset: the maximum number of curves (one per line style), and of sample grids.
 MOST_CURVES, MOST_PICTURES = svg.COLOURS * svg.DASHES, 11
-# The page is meant to be sent around.
+# Keeps the page small enough to share.
 MOST_PICTURE_BYTES = 6_000_000
-# From this ratio of the most to the fewest bytes on, runs with few bytes would be a line at the edge.
+# Above this ratio of most to fewest bytes the axis is logarithmic; otherwise small runs would collapse at its edge.
 LOG_FROM = 20
 
 
 @dataclass(frozen=True)
 class Axis:
-    """An x axis: its name in the title, the position of a point, a value as text, the label."""
+    """An x axis: its name in the title, a point's position, the tick format and the label."""
 
     over: str
     x_of: Callable[[Point], float | None]
@@ -45,13 +45,12 @@ class Axis:
 
 
 def write_comparison(runs: Sequence[Path], page: Path) -> None:
-    """Write the page that compares run folders. Raises UsageError: they are fewer than two, or it cannot be written."""
+    """Write the page that compares run folders. Raises UsageError for fewer than two, or a failed write."""
     entries = compare_data.read(runs)
     write_page(page, compare_page(entries, compare_data.groups(entries)))
 
 
 def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
-    """The whole page as HTML text."""
     sets = by_data(entries)
     blocks: list[Block] = [
         (
@@ -82,7 +81,7 @@ def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
 
 
 def _best_first(entries: Sequence[Entry]) -> list[Entry]:
-    """By the newest value; those of the metric that most runs have come first."""
+    """Sort by the latest value. Runs with the most common metric come first."""
     votes = Counter(entry.metric for entry in entries if entry.metric)
 
     def rank(entry: Entry) -> tuple[int, str, float]:
@@ -204,7 +203,7 @@ def _axes(entries: Sequence[Entry], name: str) -> list[Axis]:
 
 
 def _without_bytes(entries: Sequence[Entry], name: str, log_x: bool) -> str:
-    """A remark with the runs that the chart over bytes cannot show as a curve, because they sent nothing."""
+    """A note that names the runs which sent nothing, and so have no curve in the chart over bytes."""
     silent = [entry.label for entry in entries if not any(point.sent_bytes for point in entry.curves[name])]
     where = "not in this chart" if log_x else "at the left edge"
     return f"Nothing was sent, so {where}: {', '.join(silent)}." if silent else ""
@@ -255,7 +254,7 @@ def _settings(entries: Sequence[Entry]) -> Iterator[Block]:
     if not rows:
         yield "Only the seeds and the names."
     elif len(entries) > len(rows):
-        # A page grows downwards more easily than sideways.
+        # Transpose, so that the table is long rather than wide.
         turned = list(zip(["run", *head[1:]], *rows, strict=True))
         yield Table(turned[0], turned[1:], css="dense")
     else:

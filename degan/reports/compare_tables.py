@@ -1,4 +1,4 @@
-"""The comparison's tables: titles and cells as text, as Markdown for a README, and as JSON for a program."""
+"""The tables of a comparison, as cells, as Markdown and as JSON."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import Point
 
 Table = tuple[list[str], list[list[str]]]  # titles, rows of cells
-# The facts of a group besides the metric, in the table and in the JSON. A sum over some of a run's workers is left out.
+# The values summarised for each group, in the table and in JSON. Totals over only some workers are omitted.
 SPREADS: dict[str, Callable[[Entry], float | None]] = {
     "last": lambda entry: entry.last,
     "coverage": lambda entry: facts.lowest_coverage(entry.run),
@@ -37,7 +37,7 @@ def _coverage(entry: Entry) -> str:
 
 
 def _sum(of: Callable[[Entry], float | None], text: Callable[[float], str]) -> Callable[[Entry], str]:
-    """The text of a sum over all workers, or over those whose records are in the run's folder: `1 MB (1 of 2)`."""
+    """Format a total. If the folder lacks some workers' records, say how many it covers: `1 MB (1 of 2)`."""
 
     def show(entry: Entry) -> str:
         value, run = of(entry), entry.run
@@ -70,7 +70,7 @@ def _on_real_data(entry: Entry) -> str:
 
 
 def _of_kind(kind: metrics.Kind) -> list[tuple[str, Callable[[Entry], str]]]:
-    """The columns of the row's metric, for metrics of one kind."""
+    """The columns for the runs whose metric is of this kind."""
 
     def column(title: str, of: Callable[[Entry], float | None]) -> tuple[str, Callable[[Entry], str]]:
         return title, lambda entry: or_dash(of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite)
@@ -193,7 +193,7 @@ def _markdown(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def _plain(cell: str) -> str:
-    """The cell without characters that would end the cell or be read as HTML."""
+    """Escape the characters that would end a cell or be read as HTML."""
     cell = " ".join(cell.split()).replace("\\", "\\\\").replace("|", "\\|")
     return cell.replace("&", "&amp;").replace("<", "&lt;")
 

@@ -1,4 +1,4 @@
-"""The workers' values over steps and over time as a figure: a curve each, or the band of many."""
+"""Charts of the workers' values over steps and over time: one curve per worker, or a band for many."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from degan.storage.runs.records import Sample
 # The samples of each curve, by the curve's index.
 Series: TypeAlias = Mapping[int, Sequence[Sample]]
 
-# Workers; the curves of more are shown as their median, in the band from the lowest to the highest value.
+# With more workers, a chart shows their median and the band from minimum to maximum.
 CURVES_UP_TO = 12
-# Curves coincide where they are nowhere further apart than this share of the axis.
+# Curves coincide if they never differ by more than this fraction of the axis.
 ALIKE = 0.015
 NUMBERED = Labels()
 
 
 def series_of(run: Run, key: str) -> Series:
-    """A key of the statistics, of each worker that has it."""
+    """The samples of one statistics key, for each worker that has it."""
     return {index: samples for index, worker in run.workers.items() if (samples := worker.series(key))}
 
 
@@ -53,11 +53,11 @@ def figure(
     """One chart over steps and one over time; None where there are no points, or only zeros.
 
     Args:
-        series: of more than `CURVES_UP_TO` workers, and of workers whose curves coincide, the `band` is shown.
-        text: a value as text.
+        series: reduced to a `band` if there are more than `CURVES_UP_TO`, or if they coincide.
+        text: formats a value.
         may_be_log: use a logarithmic axis where the values span more than a factor of ten.
-        names: the names of the curves; None for workers by their numbers.
-        floor, from_zero, smooth, height: as of `svg.chart`.
+        names: the names of the curves; None to take them from `labels`.
+        floor, from_zero, smooth, height: see `svg.chart`.
     """
     values = [value for samples in series.values() for _, _, value in samples if value is not None]
     if not any(values):
@@ -135,14 +135,14 @@ def is_alike(series: Series) -> bool:
 
 
 def band(series: Series) -> tuple[list[Sample], list[Spread]]:
-    """The curves of many workers as one: the median of each step, and the lowest and the highest value."""
+    """Summarise many curves by the median, the minimum and the maximum at each step."""
     noted: dict[int, list[Sample]] = {}
     for curve in series.values():
         for sample in curve:
             noted.setdefault(sample.step, []).append(sample)
     medians, spread = [], []
     for step, samples in sorted(noted.items()):
-        # A step that few have reached would make a jump.
+        # A step that only a few workers have reached would make the median jump.
         if 2 * len(samples) <= len(series):
             continue
         values = [sample.value for sample in samples if sample.value is not None]

@@ -1,6 +1,6 @@
-"""The one drawing of values by row and column: a table whose fields are the darker, the larger their values are.
+"""Heat maps as HTML tables: the larger a value, the darker its cell.
 
-A small matrix has its numbers in the fields. A large one shows them under the pointer, and merges neighbours.
+A small matrix prints its values. A large one shows them as tooltips, and a very large one merges adjacent cells.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from degan.reports.blocks import Cell, Row, Table
 from degan.reports.text import DASH, short
 
-# Columns; the fields of more have no room for a number, and only so many of their names are shown.
+# With more than NUMBERED_UP_TO columns, cells have no room for a number, and only NAMES_SHOWN titles are shown.
 NUMBERED_UP_TO, NAMES_SHOWN = 16, 4
-# More rows or columns are merged with their neighbours.
+# Beyond this many rows or columns, adjacent ones are merged.
 MOST = 100
 
 
@@ -24,11 +24,11 @@ class Matrix:
     """Values by row and column.
 
     Attributes:
-        values: by (row, column); a field without a value is empty. Infinity is the darkest.
-        text: a value as text.
-        darkest: the value of the darkest field; None for the largest.
-        tips: what a pointer shows at a field, in place of its names and value.
-        merge: the value of several fields that are shown as one.
+        values: by (row, column); a cell without a value is empty. Infinity is the darkest.
+        text: formats a value.
+        darkest: the value of the darkest colour; None for the largest value.
+        tips: tooltips that replace the default ones.
+        merge: reduces the values of cells that are shown as one.
     """
 
     rows: Sequence[str]
@@ -40,7 +40,7 @@ class Matrix:
     merge: Callable[[Sequence[float]], float] = statistics.fmean
 
     def table(self, title: str, aside: str = "") -> Table | None:
-        """The drawing; None where no field has a value."""
+        """Render the matrix; None if it has no values."""
         if not self.values:
             return None
         if len(self.rows) > MOST or len(self.columns) > MOST:
@@ -85,7 +85,7 @@ class Matrix:
 
 
 def by_place(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int], float]:
-    """Rows of values as the values of a `Matrix`."""
+    """Convert rows of values to `Matrix.values`."""
     return {
         (row, column): value
         for row, values in enumerate(rows)

@@ -1,4 +1,4 @@
-"""Which model a worker should use for what: the table and the sentences that the report and the terminal share."""
+"""Advice on which model a worker should use for which data, shared by the report and the terminal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from degan.reports.verdict_text import Verdicts
 from degan.storage.runs.verdict import ALONE, Comparison, Personal, Verdict, listed
 
 HEAD = "tested on", "model", "alone", "this model"
-# What a candidate is, after "the personal model is".
+# How each candidate completes the sentence "the personal model is ...".
 CANDIDATES = {
     ALONE: "the lone model",
     "joint": "the joint model",
@@ -33,7 +33,7 @@ class Use(NamedTuple):
 
 
 def uses(verdicts: Verdicts) -> Iterator[Use]:
-    """For each worker with a personal model: that on its own data, and the joint one on what it has not seen."""
+    """For each worker with a personal model: that model on its own data, and the joint model on unseen data."""
     for name, verdict in _personal(verdicts).items():
         if (personal := verdict.personal) is not None and personal.gain is not None:
             yield Use(f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE)
@@ -69,7 +69,7 @@ def sentence(verdicts: Verdicts) -> str:
 
 
 def notes(verdicts: Verdicts) -> list[str]:
-    """How the models were chosen, and where they could not be."""
+    """How the models were chosen, and where no choice was possible."""
     found = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
     reasons: dict[str, list[str]] = {}
     for name, personal in found.items():
@@ -99,7 +99,7 @@ def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
 
 
 def _has_own_mix(verdict: Verdict) -> bool:
-    """Whether the personal model is tested on other samples than the row of the worker's own classes."""
+    """Whether the personal model's test samples differ from those in the row of the worker's own classes."""
     gain, of_classes = verdict.personal and verdict.personal.gain, verdict.own or verdict.overall
     return bool(gain and of_classes and gain.samples != of_classes.samples)
 

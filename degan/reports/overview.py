@@ -1,4 +1,4 @@
-"""A run as a row of the list of runs: its picture, state and progress, how good it is, and what it sent."""
+"""One row of the dashboard's list of runs: thumbnail, state, progress, metric and bytes sent."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from degan.storage.runs.state import State
 
 
 def row_of(name: str, run: Run, now: State) -> Markup:
-    """The cells as HTML text; `name` is that of the run in the list, and in its address."""
+    """Render the cells. `name` identifies the run in the list and in its URL."""
     metric = facts.principal(run) or ""
     points = facts.curve(run, metric)
     last = points[-1].value if points else None
@@ -45,7 +45,7 @@ def row_of(name: str, run: Run, now: State) -> Markup:
 
 
 def _small_curve(points: list[facts.Point]) -> Markup:
-    """The picture of a run without samples."""
+    """The thumbnail of a run without samples."""
     line = [(point.step, point.value if math.isfinite(point.value) else None) for point in points]
     curves = [(0, "quality", line)]
     return svg.chart(curves, x_label="step", x_text=short, y_text=short, describe="Quality over steps", from_zero=True)

@@ -1,8 +1,8 @@
-"""Pages made from blocks, and written whole or not at all.
+"""Renders blocks as HTML pages, and writes them atomically.
 
-A page is one file that a person can send. Charts are inline SVG and pictures are base64. The page has no script and no
-outside address, and its content security policy forbids both. The templates escape all their arguments except charts,
-which are markup and escape their own texts.
+A page is one self-contained file: charts are inline SVG, and images are base64. It has no script and no external URL,
+and its content security policy forbids both. The templates escape all arguments except charts, which are markup and
+escape their own text.
 """
 
 from __future__ import annotations
@@ -25,26 +25,21 @@ POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
 def render(template: str, **content: object) -> str:
-    """One of the templates as HTML text."""
     return _environment().get_template(template).render(**content)
 
 
 def html_of(blocks: Sequence[Block]) -> Markup:
-    """Blocks as HTML text; "" where there are none."""
+    """Render blocks; "" if there are none."""
     return Markup(render("blocks.html", blocks=blocks).strip())
 
 
 def page_of(title: str, subtitle: str, command: str, blocks: Sequence[Block] = ()) -> str:
-    """A whole page as HTML text; `command` is the one that has made it."""
+    """Render a complete page. `command` is named in its footer."""
     return render("page.html", title=title, subtitle=subtitle, command=command, body=html_of(blocks))
 
 
 def write_page(path: Path, html: str) -> None:
-    """Write a page whole or not at all.
-
-    Raises:
-        UsageError: the page cannot be written.
-    """
+    """Write a page atomically. Raises UsageError if it cannot be written."""
     if path.is_dir():
         raise UsageError(f"cannot write {path}: it is a folder; name a file")
     try:

@@ -1,7 +1,7 @@
-"""A run as one HTML page: the first screen tells how it goes, the sections below tell why.
+"""The HTML report of a run: the first screen has its state and results, and the sections below have the details.
 
-A section is a function from a run to blocks, and has none where the records lack its keys. So a new mode or metric
-brings its keys, and with them its section: no page asks for a mode's name.
+A section is a function from a run to blocks, and returns none if the records lack its keys. A new mode or metric thus
+gets its section through its keys; no page checks a mode's name.
 """
 
 from __future__ import annotations
@@ -81,14 +81,14 @@ def study_page(run: Run) -> str:
 
 
 def run_page(run: Run, shows_reals: bool = False) -> str:
-    """The whole page as HTML text; with the user's real images only on request, because the file is sent on."""
+    """Render the page. The user's real images are included only on request, because the file is meant to be shared."""
     if shows_reals or not samples.has_private_reals(run):
         parts = parts_of(run)
     else:
         parts = parts_of(samples.without_reals(run)) | {"nearest": html_of(samples.left_out(run))}
     parts = {name: html for name, html in parts.items() if html}
     now = state.of_run(run)
-    # The file stays as it is while the run goes on.
+    # The file is not updated while the run continues.
     moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(now.changed_s)) if now.name == "running" else ""
     return render(
         "report.html", title=run.name, command="degan report", subtitle=dotted(subtitle(run), moment), parts=parts
@@ -96,7 +96,7 @@ def run_page(run: Run, shows_reals: bool = False) -> str:
 
 
 def parts_of(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
-    """The sections of the page as HTML text, by name; "" for those that this run does not have."""
+    """Render the sections by name; "" for those that this run does not have."""
     return {name: html_of(SECTIONS[name](run)) for name in names}
 
 
@@ -125,8 +125,8 @@ def subtitle(run: Run) -> str:
 def write_report(run: Path, shows_reals: bool = False) -> Path:
     """Write `run`/report.html from the files of the folder, and return its path.
 
-    The run may still be in progress or have died; missing parts are left out. The folder of a study's leader also
-    gets the files of its table. `shows_reals` is as of `run_page`.
+    The run may still be in progress or have died; missing parts are left out. The organiser's folder of a study also
+    gets the files for a paper. For `shows_reals`, see `run_page`.
 
     Raises:
         UsageError: `run` is not a run folder, or cannot be written to.

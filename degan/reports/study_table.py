@@ -33,7 +33,7 @@ PlainRow: TypeAlias = Mapping[str, float | str | None]
 
 
 class Value(NamedTuple):
-    """A cell: its text, and its plain values by their columns in the CSV file."""
+    """A cell: its text, and its raw values by CSV column."""
 
     text: str
     plain: dict[str, float | str]
@@ -41,7 +41,7 @@ class Value(NamedTuple):
 
 @dataclass(frozen=True)
 class StudyTable:
-    """Rows of cells by the titles of their columns; a row may lack some."""
+    """Rows of cells by column title; a row may lack some columns."""
 
     rows: list[dict[str, Value]]
     head: list[str]
@@ -94,7 +94,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     Args:
         records: has the sites' metrics.
     """
-    # The figures of a site with another model are not those of the study's result.
+    # A site with a different final model does not describe the study's result.
     counted = [site for site in study.sites if site.state != OTHER_MODEL]
     verdicts = {site.name: site.report.verdict for site in counted if site.report and site.report.verdict}
     judged = [verdict.overall for verdict in verdicts.values() if verdict.overall]
@@ -166,7 +166,7 @@ def protected_by(settings: Experiment) -> str:
 
 
 def _cautions(study: Study) -> list[str]:
-    """A sentence for each reason why sites have no figures, or figures that could not be checked."""
+    """One sentence for each reason why sites have no results, or results that could not be verified."""
     reasons: dict[str, Callable[[Site], bool]] = {
         "An error has ended {}; the site's own log has the cause.": lambda site: site.state == "failed",
         "The records of {} are of other settings, code or seats, and are left out; send new invitations.": (
@@ -218,7 +218,7 @@ def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str,
     for name in names:
         shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
         at = records.measures[name].get(site.worker, {})
-        # An earlier value must not pass for that of the final model.
+        # An earlier value must not be shown as that of the final model.
         step = site.step if site.state == "finished" else max(at, default=0)
         # The value before the first step is that of an untrained model.
         if step and (value := at.get(step)) is not None:
@@ -240,7 +240,7 @@ def _compared(each: Comparison) -> dict[str, Value]:
 
 
 def _mean(judged: Sequence[Comparison]) -> dict[str, Value]:
-    """Each site counts alike. The sites' test samples stay there, so the mean has no interval."""
+    """The unweighted mean over sites. It has no interval, because the test samples stay at the sites."""
     alone, together = statistics.fmean(one.alone for one in judged), statistics.fmean(one.together for one in judged)
     cells = _compared(msgspec.structs.replace(judged[0], alone=alone, together=together))
     return {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
@@ -262,12 +262,12 @@ def as_csv(rows: Sequence[PlainRow]) -> str:
 
 
 def printable(cell: str) -> str:
-    """Names of metrics and reasons come from other machines."""
+    """Replace control characters; metric names and reasons come from other machines."""
     return "".join(char if char.isprintable() else " " for char in cell)
 
 
 def _inert(value: float | str) -> float | str:
-    """A value that no spreadsheet takes for a formula."""
+    """Escape text that a spreadsheet would evaluate as a formula."""
     if not isinstance(value, str):
         return value if isinstance(value, int) else float(f"{value:.8g}")
     return ("'" if value.lstrip().startswith(tuple("=+-@")) else "") + printable(value)

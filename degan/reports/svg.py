@@ -1,7 +1,7 @@
-"""The one line chart, as inline SVG text. No I/O, no style.
+"""Line charts as inline SVG.
 
-CSS classes give the colours: `c0` to `c7` draw a series, `d0` to `d2` its dashes, so that 24 workers are
-distinct. Light and dark pages differ only in the style sheet.
+Styling is left to CSS: the classes `c0` to `c7` set a series' colour and `d0` to `d2` its dashes, which gives 24
+distinct styles. Light and dark pages differ only in the style sheet.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def _x_axis(marks: Sequence[tuple[float, str]], label: str, height: int) -> Iter
 
 
 def scale(low: float, high: float, start: float, end: float, log: bool = False) -> Callable[[float], float]:
-    """The place of a value on an axis that has `low` at `start`, and `high` at `end`."""
+    """A function that maps `low` to the coordinate `start`, and `high` to `end`."""
     bend: Callable[[float], float] = math.log10 if log else float
     origin = bend(low)
     span = (bend(high) - origin) or 1.0
@@ -160,7 +160,7 @@ def _log_ticks(low: float, high: float) -> list[float]:
 
 
 def _thin(points: Sequence[Point]) -> list[Point]:
-    """At most about MAX_POINTS points: of each run of neighbours the lowest and the highest stay."""
+    """Downsample to about `MAX_POINTS` points, keeping the minimum and the maximum of each bucket."""
     if len(points) <= MAX_POINTS:
         return list(points)
     size = math.ceil(2 * len(points) / MAX_POINTS)
@@ -187,7 +187,7 @@ def _mean(points: Sequence[Point]) -> list[Point]:
 
 
 def _band(area: Area, x_at: Callable[[float], float], y_at: Callable[[float], float]) -> str:
-    """The outline of a band: its upper edge, and its lower edge back."""
+    """The outline of a band: along its upper edge, and back along its lower edge."""
     size = math.ceil(2 * len(area) / MAX_POINTS)
     groups = [area[start : start + size] for start in range(0, len(area), size)]
     upper = [(group[0][0], max(high for _, _, high in group)) for group in groups]

@@ -1,4 +1,4 @@
-"""Words and numbers as the pages write them."""
+"""Formatting of numbers and metric names for pages and tables."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ def many(count: int, what: str) -> str:
 
 
 def by_all(run: Run) -> str:
-    """The workers whose sum stands before: `by all workers`, or `by the 1 of 2 workers whose records are here`."""
+    """The qualifier of a total: `by all workers`, or `by the 1 of 2 workers whose records are here`."""
     workers = Labels.of(run.experiment).worker + "s"
     return f"by the {run.seen} of {run.size} {workers} whose records are here" if run.absent else f"by all {workers}"
 
 
 def dotted(*parts: str) -> str:
-    """`Step 500 · FID 12`: the parts that are not empty."""
+    """Join the non-empty parts: `Step 500 · FID 12`."""
     return " · ".join(filter(None, parts))
 
 
 def word(name: str) -> str:
-    """The word for a metric, within a sentence: `FID`, `accuracy`."""
+    """A metric's display name within a sentence: `FID`, `accuracy`."""
     return metrics.kind_of(name).word
 
 
 def title(name: str) -> str:
-    """The word for a metric, at the beginning of a title: `FID`, `Accuracy`."""
+    """A metric's display name at the start of a title: `FID`, `Accuracy`."""
     return word(name) if metrics.is_custom(name) else word(name)[:1].upper() + word(name)[1:]
 
 
@@ -44,7 +44,7 @@ def pretty(name: str) -> str:
 
 
 def details(name: str) -> str:
-    """What follows a metric's word: ` (labels, 5,000 samples)`; without a source that the word implies."""
+    """The suffix of a display name: ` (labels, 5,000 samples)`. A source that the name implies is omitted."""
     parts, kind = metrics.parse(name), metrics.kind_of(name)
     if parts.samples is None:
         return " (evaluated)" if kind in metrics.KINDS else ""
@@ -78,7 +78,7 @@ def seconds(value: float) -> str:
 
 
 def duration(value_s: float) -> str:
-    """A time for a person: `48 s`, `12 min`, `1 h 41 min`, `3 d 2 h`."""
+    """A rounded duration: `48 s`, `12 min`, `1 h 41 min`, `3 d 2 h`."""
     whole = round(value_s)
     if whole < 100:
         return f"{whole} s"
@@ -104,7 +104,7 @@ def or_dash(value: float | None, text: Callable[[float], str] = short) -> str:
 
 
 def finite(value: float) -> str:
-    """A metric's value; a diverged model has no value."""
+    """A metric's value, or `not finite` for a diverged model."""
     return short(value) if math.isfinite(value) else "not finite"
 
 
@@ -114,7 +114,7 @@ def count(value: float) -> str:
 
 
 def percent(value: float) -> str:
-    """A share: 25%."""
+    """A fraction as a percentage: 25%."""
     return f"{value:.0%}"
 
 

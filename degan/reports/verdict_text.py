@@ -1,4 +1,4 @@
-"""Verdicts in words: the sentence, the table and the notes that the report and the terminal share."""
+"""Verdicts as text: the summary, the table and the notes, shared by the report and the terminal."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TONES: dict[str, str] = {"gain": "good", "loss": "bad", "unclear": "soft"}
 INTERVAL = f"{CONFIDENCE:.0%} interval"
 # An accuracy is near chance if it covers less than this share of the way from there to 100%.
 NEAR_CHANCE = 0.25
-# A terminal shows the rows of so many workers, and its text is so wide.
+# The maximum number of workers, and the line width, in a terminal.
 MOST_WORKERS, WIDTH = 16, 80
 
 
@@ -34,12 +34,12 @@ class Row(NamedTuple):
 
 
 def by_name(verdicts: Mapping[int, Verdict], seats: Sequence[str]) -> Verdicts:
-    """Verdicts by the names of the workers' seats, or by `worker 2`."""
+    """Key the verdicts by seat name, or by `worker 2`."""
     return {seats[n] if n < len(seats) else f"worker {n}": verdict for n, verdict in sorted(verdicts.items())}
 
 
 def sentence(verdicts: Verdicts) -> str:
-    """What training together has brought, in one sentence."""
+    """The effect of training together, in one sentence."""
     judged = {name: verdict for name, verdict in verdicts.items() if verdict.overall}
     if not judged:
         reasons = {verdict.why_not for verdict in verdicts.values()}
@@ -86,7 +86,7 @@ def tally(comparisons: Sequence[Comparison | None]) -> str:
 
 
 def points(difference: float) -> str:
-    """A difference of accuracies in percentage points: `+4.2`. One that is not zero never reads as zero."""
+    """A difference of accuracies in percentage points: `+4.2`. A non-zero difference is never printed as zero."""
     return f"{100 * difference:+.1g}" if 0 < abs(difference) < 0.0005 else f"{100 * difference:+.1f}"
 
 
@@ -101,7 +101,7 @@ def value(comparison: Comparison, number: float) -> str:
 
 
 def change(comparison: Comparison, number: float | None = None) -> str:
-    """The difference of a comparison, or another one of its metric, with its sign; of accuracies in points."""
+    """Format the comparison's difference, or `number`, with its sign; accuracies are in percentage points."""
     number = comparison.difference if number is None else number
     return f"{number:+.3g}" if comparison.metric else points(number)
 
@@ -148,7 +148,7 @@ def method(verdicts: Verdicts, who: str = "worker") -> str:
 
 
 def cautions(verdicts: Verdicts) -> list[str]:
-    """What was not judged, or means little; workers with the same caution share a line."""
+    """What was not tested or is unreliable. Workers with the same caution share a line."""
     workers: dict[str, list[str]] = {}
     has_any = any(verdict.overall for verdict in verdicts.values())
     for name, verdict in verdicts.items():
@@ -171,11 +171,11 @@ def cautions(verdicts: Verdicts) -> list[str]:
 
 
 def _near_chance(classes: Sequence[OfClass]) -> str:
-    """A caution where neither model tells apart the classes of which the worker has real samples; else ""."""
+    """A caution if neither model separates the classes that the worker trains on; otherwise ""."""
     held = [each for each in classes if each.train and each.alone is not None and each.together is not None]
     if len(held) < 2:
         return ""
-    # The mean over classes, which a frequent class does not lift.
+    # The mean over classes, so that a frequent class cannot dominate.
     alone, together = fmean(each.alone or 0.0 for each in held), fmean(each.together or 0.0 for each in held)
     chance = 1 / len(held)
     if max(alone, together) - chance >= NEAR_CHANCE * (1 - chance):
@@ -197,7 +197,7 @@ def basis(comparison: Comparison) -> str:
 
 
 def for_terminal(verdicts: Verdicts) -> str:
-    """The table, its notes, and last the sentence."""
+    """The table, its notes and the summary."""
     shown = dict(list(verdicts.items())[:MOST_WORKERS])
     table = [("", "alone", "together", "difference", INTERVAL, "")]
     for title, own, each in rows(shown):
@@ -212,7 +212,7 @@ def for_terminal(verdicts: Verdicts) -> str:
 
 
 def aligned(table: Sequence[Sequence[str]]) -> list[str]:
-    """The lines of a table with its head, whose first and last columns are text; none without rows."""
+    """Align a table whose first row is the head and whose outer columns are text; no lines without data rows."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
         "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:]), outcome]).rstrip()

@@ -1,1 +1,1 @@
-"""The live page: runs in a browser while they go on, with the sections of the report."""
+"""The web dashboard: the sections of the report, updated while runs train."""

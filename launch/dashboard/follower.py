@@ -1,6 +1,6 @@
-"""A run by its nodes: a run folder with what the workers tell there, so that the page shows it as any other.
+"""Mirrors a remote run into a temporary run folder, so that the dashboard shows it like any other.
 
-The records begin when the page is opened. The run folders on the hosts have all of them, and the pictures.
+The statistics start when the dashboard does. The complete records and the images stay on the hosts.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Follower:
         home: gets a folder with the run's name.
 
     Raises:
-        UsageError: the file names no nodes, or they cannot be asked.
+        UsageError: the file names no nodes, or they cannot be queried.
     """
 
     def __init__(self, file: str, home: Path) -> None:
@@ -36,7 +36,7 @@ class Follower:
         settings = remote.settings_of(file)
         self.folder = home / settings.name
         self._lock, self._is_closed = threading.Lock(), False
-        # Holds the folder while a worker is at its node, so that the run is told as running.
+        # Locks the folder while a worker is connected, so that the run is shown as running.
         self._holding = contextlib.ExitStack()
         (first,) = remote.looks(file)
         self._mirror = Mirror(self.folder, settings)
@@ -44,7 +44,7 @@ class Follower:
         threading.Thread(target=self._follow, daemon=True).start()
 
     def close(self) -> None:
-        """Write nothing more, so that the folder can be removed."""
+        """Stop writing, so that the folder can be removed."""
         with self._lock:
             self._is_closed = True
             self._holding.close()
@@ -59,7 +59,7 @@ class Follower:
             time.sleep(LOOK_S)
 
     def note(self, found: Mapping[str, Any]) -> None:
-        """Write down what is new in a look."""
+        """Record what is new in a snapshot."""
         with self._lock:
             if not self._is_closed:
                 self._note(found)

@@ -1,4 +1,4 @@
-"""The runs that the page shows. A run is read again when its files have changed, once for all who look at it."""
+"""The dashboard's cache of runs. A run is read again when its files change, once for all visitors."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from degan.reports.text import count, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, glance, stamp
 
-# Seconds between two looks at the files of a run.
+# The interval at which a run's files are polled.
 LOOK_S = 1.0
-# The folders, and the runs that have ended, are looked at once more slowly for each so many runs.
+# The interval for directories and ended runs grows by LOOK_S with every this many runs.
 RUNS_A_LOOK = 200
-# A page that takes more CPU seconds to draw skips looks but for its state: the workers may need this machine.
+# A page that takes more CPU time to render is redrawn less often, except for its status: workers may need the CPU.
 DRAW_S = 0.25
-# The list answers after so many seconds with the rows that it has; the others follow.
+# After this time the list is served with the rows read so far; the others follow.
 READ_S = 2.0
-# The pages of so many runs are kept, because each may have megabytes of pictures.
+# The number of cached pages; each may have megabytes of images.
 KEPT_PAGES = 4
 NO_RUN = "No run yet. A run appears here when its workers have written their first lines."
 
@@ -52,7 +52,7 @@ class Parts:
         self._lock = threading.Lock()
 
     def put(self, changes: Mapping[str, Markup]) -> None:
-        """Take the parts that are new or different."""
+        """Store the parts that are new or changed."""
         with self._lock:
             self._version = max(self._version + 1, time.time_ns() // 1000)
             for name, html in changes.items():
@@ -60,7 +60,7 @@ class Parts:
                     self._parts[name] = Part(self._version, html)
 
     def now(self) -> dict[str, Part]:
-        """All parts as of one moment."""
+        """A consistent snapshot of all parts."""
         with self._lock:
             return dict(self._parts)
 
@@ -78,7 +78,7 @@ class Page:
         self._lock = threading.Lock()
 
     def parts(self) -> dict[str, Part]:
-        """The sections. Raises UsageError, OSError: the folder is gone, or is no run."""
+        """The sections. Raises UsageError or OSError if the folder is gone or is not a run."""
         with self._lock:
             if time.monotonic() - self._looked_s >= LOOK_S:
                 self._look()
@@ -103,7 +103,7 @@ class Page:
 
 @dataclass
 class Row:
-    """The facts of one run in the list. Rows that were never read are due first, the newest run before the others."""
+    """The cache entry of one run in the list. Unread rows are due first, starting with the newest run."""
 
     folder: Path
     due_s: float
@@ -115,10 +115,10 @@ class Shelf:
     """All runs by their names, which are unique.
 
     Args:
-        roots: run folders, and folders with run folders. New runs in these appear by themselves.
+        roots: run folders, and folders with run folders. New runs in these appear automatically.
 
     Raises:
-        UsageError: one of them is no folder.
+        UsageError: one of them is not a folder.
     """
 
     def __init__(self, roots: Sequence[Path]) -> None:
@@ -131,7 +131,7 @@ class Shelf:
         self._pages: OrderedDict[Path, Page] = OrderedDict()
         self._list = Parts()
         self._list.put({"count": Markup("Reading")})
-        # Of the rows and the pages; and held by the one thread that reads rows.
+        # `_lock` guards the rows and the pages; `_reading` is held by the one thread that reads rows.
         self._lock, self._reading = threading.Lock(), threading.Lock()
 
     def folder(self, name: str) -> Path:
@@ -149,12 +149,12 @@ class Shelf:
         return page
 
     def overview(self) -> dict[str, Part]:
-        """The list as far as it is read: a part for each row, empty where the run is gone, and the part `count`."""
+        """The list as read so far: one part for each row (empty if the run is gone), and the part `count`."""
         self.read_rows(READ_S)
         return self._list.now()
 
     def read_rows(self, limit_s: float = threading.TIMEOUT_MAX) -> None:
-        """Read the rows that are due, or wait for the thread that is at it; for about so long at most."""
+        """Read the rows that are due, or wait for the thread that is reading them, for about `limit_s` at most."""
         asked_s = time.monotonic()
         if not self._reading.acquire(timeout=limit_s):
             return
@@ -192,14 +192,14 @@ class Shelf:
         row.due_s = time.monotonic() + (LOOK_S if row.is_running else self._patience_s)
 
     def _listed(self, age_s: float) -> dict[str, Row]:
-        """The rows by name, from a look at the folders that is at most so old."""
+        """The rows by name, from a directory listing that is at most `age_s` old."""
         with self._lock:
             if time.monotonic() - self._listed_s < age_s:
                 return self._rows
             folders = list({folder.resolve(): folder for root in self._roots for folder in _runs_in(root)}.values())
             rows = {}
             for label, folder in zip(labels(folders), folders, strict=True):
-                # A name is a part of an address, and that of a folder need not be UTF-8.
+                # The name is part of a URL, and a folder's name need not be UTF-8.
                 name = os.fsencode(label).decode(errors="replace").replace("/", "~")
                 known = self._rows.get(name)
                 rows[name] = known if known and known.folder == folder else Row(folder, -_modified_s(folder))
@@ -227,7 +227,7 @@ def _runs_in(root: Path) -> list[Path]:
 
 
 def _folders_in(folder: Path) -> list[Path]:
-    """The folders in a folder; none where it is gone, or may not be read."""
+    """The subfolders; none if the folder is gone or unreadable."""
     try:
         return [path for path in sorted(folder.iterdir()) if path.is_dir()]
     except OSError:

@@ -1,4 +1,4 @@
-"""The server of the live page: it only reads, and only what the runs' own pages show.
+"""The dashboard's server. It is read-only, and serves only what the runs' own pages show.
 
     /                          all runs: sort, filter, tick some to compare
     /runs/NAME/                the report of a run, whose sections change as its files do
@@ -7,8 +7,8 @@
     /events, /runs/NAME/events the changed parts as server-sent events
     /compare?run=A&run=B       the page of `launch compare`
 
-A name is looked up among the runs that are there, and a file among those that the report names. So no path of a request
-leads anywhere else. Beyond this machine a token is needed, which a browser keeps as a cookie after its first visit.
+A name is looked up among the known runs, and a file among those that the report links, which rules out path traversal.
+Access from other machines needs a token, which the browser keeps as a cookie after its first visit.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from launch.dashboard.run_cache import Part, Shelf
 COMMAND = "degan dashboard"
 POLICY = "default-src 'none'; img-src 'self' data:; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'"
 HEADERS = {"Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
-# Seconds between two looks for changes, and between two signs of life for a quiet connection.
+# The intervals of polling for changes, and of keep-alive messages on an idle connection.
 LOOK_S, ALIVE_S = 1.0, 15.0
 GONE = (KeyError, UsageError, OSError)
 
@@ -60,10 +60,10 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
 
     Args:
         token: needed by every visitor; None for none.
-        hosts: the names by which the page may be called; None for any.
+        hosts: the allowed values of the Host header; None for any.
     """
 
-    # Starlette calls a plain function in a thread, so that reading a run holds up no other visitor.
+    # Starlette calls a plain function in a thread, so that reading a run does not block other visitors.
     def overview(request: Request) -> Response:
         return _live("overview.html", "Runs", "", shelf.overview())
 
@@ -84,7 +84,7 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
         path = images.newest_samples(folder)
         if path is None or not _is_in(folder, path):
             return _absent()
-        # The address names the step, so a browser may keep the picture for a while.
+        # The URL contains the step, so a browser may cache the image.
         headers = HEADERS | {"Cache-Control": "private, max-age=600"}
         return Response(images.whole_png(path), media_type="image/png", headers=headers)
 
@@ -127,7 +127,7 @@ def _newest(parts: Mapping[str, Part]) -> int:
 
 
 async def _changes(request: Request, find: Callable[[], dict[str, Part]], since: int) -> AsyncIterator[str]:
-    """The parts that have changed after a version, again and again until the browser has gone."""
+    """Stream the parts that have changed since a version, until the browser disconnects."""
     said_s = time.monotonic()
     while not await request.is_disconnected():
         try:
@@ -147,7 +147,7 @@ async def _changes(request: Request, find: Callable[[], dict[str, Part]], since:
 
 
 def _is_in(folder: Path, path: Path) -> bool:
-    """Whether a file lies in a folder, and no link leads out of it."""
+    """Whether a file is inside a folder after resolving symbolic links."""
     return path.resolve().is_relative_to(folder.resolve())
 
 
@@ -178,30 +178,24 @@ def _error(status: int, title: str, text: str) -> Response:
 
 
 class Gate:
-    """Lets only visitors with the token in; one that brings it in the address gets it as a cookie.
-
-    Args:
-        app: the application behind.
-        token: the token.
-    """
+    """ASGI middleware that requires the token. A visitor who passes it in the URL receives it as a cookie."""
 
     def __init__(self, app: ASGIApp, token: str) -> None:
         self._app, self._token = app, token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As ASGI has it."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
         request = Request(scope)
-        # Cookies are those of a host: two pages on two of its ports, also by ssh, each need a name.
+        # Cookies are shared between a host's ports, so each dashboard, also through SSH, needs its own cookie name.
         cookie = f"degan-token-{request.url.port or 80}"
         answer: ASGIApp = self._app
         if not self._is_right(request.cookies.get(cookie, "")):
             answer = _error(403, "Token required", "Open the address that the dashboard has printed.")
             if self._is_right(request.query_params.get("token", "")):
                 answer = RedirectResponse(request.url.remove_query_params("token"), 303, headers=HEADERS)
-                # "strict" would lose it after a link in a mail.
+                # With "strict", a link from an email would not send the cookie.
                 answer.set_cookie(cookie, self._token, httponly=True, samesite="lax")
         await answer(scope, receive, send)
 
@@ -239,12 +233,12 @@ def _serve(shelf: Shelf, bind: str, port: int, log: Log) -> int:
         why = os.strerror(error.errno) if error.errno else error
         raise UsageError(f"cannot listen on {bind}, port {port}: {why}; choose another --port") from None
     host = f"[{bind}]" if ":" in bind else bind
-    # From elsewhere nobody reaches "all addresses".
+    # Other machines cannot connect to a wildcard address.
     shown = socket.gethostname() if bind in ("0.0.0.0", "::") else host
     log.show(f"http://{shown}:{listening.getsockname()[1]}/{'' if token is None else f'?token={token}'}")
-    # A page of another site could reach this machine by a name of its own.
+    # Checking the Host header prevents DNS rebinding.
     app = build(shelf, token, ["localhost", "127.0.0.1", "[::1]", host] if is_local else None)
-    # The first reading of many runs takes a while, and the person needs one to open the page.
+    # Reading many runs takes a while, so start before the user opens the page.
     threading.Thread(target=shelf.read_rows, daemon=True).start()
     settings = uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=1, server_header=False)
     uvicorn.Server(settings).run(sockets=[listening])

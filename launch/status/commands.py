@@ -1,6 +1,6 @@
-"""`launch status` and `launch stop`, by a run folder or by an experiment file that names nodes.
+"""`degan status` and `degan stop`, for a run folder or an experiment file that names nodes.
 
-A folder tells of a run of this machine, or of one that `launch hosts` follows. With a file the nodes are asked.
+A folder describes a run on this machine, or one that `degan hosts` follows. With a file, the nodes are queried.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from launch.status.progress import Row
 from launch.study import invitation
 
 WATCH_S = 2.0
-# Of a table without a terminal.
+# The table's width when the output is not a terminal.
 WIDTH = 120
 
 
 class Look(NamedTuple):
-    """A run at one moment, for people and for programs; over when no worker trains any more."""
+    """A snapshot of a run, as text and as JSON; `is_over` once no worker is training."""
 
     text: str
     plain: dict[str, Any]
@@ -49,10 +49,10 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log) -> int:
 
     Args:
         target: a run folder, or an experiment file that names nodes.
-        is_watched: print it again and again until the run is over.
+        is_watched: refresh until the run is over.
 
     Raises:
-        UsageError: the target is neither, its nodes cannot be asked, or the relay of a study does not answer.
+        UsageError: the target is neither, its nodes cannot be queried, or the relay of a study does not answer.
     """
     with _screen(is_watched and not as_json, log) as display:
         for look in _looks(target, is_watched):
@@ -64,7 +64,7 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log) -> int:
 
 @contextlib.contextmanager
 def _screen(is_live: bool, log: Log) -> Iterator[Callable[[str], None]]:
-    """The place of the text: the same lines of a terminal again and again, or one line after the other."""
+    """Yield a function that shows text: redrawn in place on a terminal, and appended elsewhere."""
     if not (is_live and sys.stdout.isatty()):
         yield log.show
         return
@@ -82,17 +82,17 @@ def _looks(target: str, is_watched: bool) -> Iterator[Look]:
             time.sleep(WATCH_S)
             yield _look_into(reader.glance())
         return
-    # Only a look at nodes loads the bus.
+    # Import the bus only when nodes are queried.
     from launch.status import remote, remote_table
 
     with _as_experiment(target):
         settings = remote.settings_of(target)
         for found in remote.looks(target, WATCH_S if is_watched else None):
             states = {one["state"] for one in found["workers"]}
-            # Workers that are only missing have not come yet.
+            # If all workers are missing, the run has not started yet.
             is_over = states != {"missing"} and states <= remote.AWAY
             if settings.security.study is not None:
-                # The sites of a study come back, after days too.
+                # The sites of a study may return, even after days.
                 is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
             yield Look(remote_table.as_text(found, settings, WIDTH), found, is_over)
             if not is_watched and remote.is_dark(found) and (settings.security.study or settings.seats):
@@ -101,7 +101,7 @@ def _looks(target: str, is_watched: bool) -> Iterator[Look]:
 
 @contextlib.contextmanager
 def _as_experiment(target: str) -> Iterator[None]:
-    """A context in which the error for a target that is nothing names both that it could be."""
+    """If the target does not exist, let the error say that it is neither a folder nor a file."""
     try:
         yield
     except UsageError as error:
@@ -129,13 +129,13 @@ def _look_into(run: Run) -> Look:
 def stop(target: str, log: Log) -> int:
     """Ask all workers to end after the same step, and to save; returns the exit code.
 
-    In a study a site stops only itself, and the leader, who has the study's folder beside its file, stops all.
+    In a study a site stops only itself, and the organiser, who has the study's folder beside its file, stops all.
 
     Args:
-        target: as of `show`.
+        target: see `show`.
 
     Raises:
-        UsageError: no worker can be asked.
+        UsageError: no worker can be reached.
     """
     folder = Path(target)
     if not folder.is_dir():
@@ -154,7 +154,7 @@ def stop(target: str, log: Log) -> int:
 
 
 def _what_follows(target: Path) -> str:
-    """The answer to a request to stop."""
+    """The confirmation of a stop request."""
     if target.is_file() and target.with_suffix(".study").is_dir():
         return "all sites are asked to save and stop after their present round; each resumes with its own command"
     file = target / FILE if target.is_dir() else target
@@ -166,7 +166,7 @@ def _what_follows(target: Path) -> str:
 
 
 def _ask_here(folder: Path) -> bool:
-    """Ask a worker of this machine, which tells the others; False where there is none."""
+    """Signal a worker on this machine, which notifies the others; False if there is none."""
     pids = [pid for home in sorted(folder.glob("w[0-9]*")) if (pid := _pid(home)) is not None]
     if pids:
         processes.signal_pid(pids[0], signal.SIGUSR2)

@@ -1,4 +1,4 @@
-"""A run folder that holds what the workers show at their nodes, so that pages and tables read it as any other."""
+"""Mirrors what the workers publish at their nodes into a run folder, which pages and tables read like any other."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from launch.status import remote
 
 
 class Mirror:
-    """Writes the looks of `launch.status.remote` into a folder, which may hold earlier ones.
+    """Writes the snapshots of `launch.status.remote` into a folder, which may hold earlier ones.
 
     Args:
         digests: of a study; see `degan.storage.runs.sites.Study`.
@@ -31,19 +31,19 @@ class Mirror:
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str] | None = None) -> None:
         self.folder, self._settings, self._digests = folder, settings, dict(digests or {})
         self._labels = Labels.of(settings)
-        # By worker: its state; by worker and metric, "" for the statistics: the step of the newest line.
+        # The last recorded state of each worker, and step of each worker and metric ("" for the statistics).
         self._states: dict[int, str] = {}
         self._noted: dict[tuple[int, str], int] = {}
         folder.mkdir(parents=True, exist_ok=True)
         write_whole(folder / SETTINGS, without_passwords(degan.settings.dump(settings)))
         if settings.security.study is not None:
-            # These files name a site by its number, which may be another site's by now.
+            # These files identify a site by its number, which may now belong to another site.
             for path in (folder / METRICS, *folder.glob(f"w[0-9]*/{STATS}")):
                 path.unlink(missing_ok=True)
         (folder / METRICS).touch()
 
     def note(self, look: Mapping[str, Any]) -> None:
-        """Write down what is new in a look."""
+        """Record what is new in a snapshot."""
         if self._settings.security.study is not None:
             self._note_sites(look)
         for one in look["workers"]:
@@ -58,7 +58,7 @@ class Mirror:
 
     def _note_sites(self, look: Mapping[str, Any]) -> None:
         before = sites.read(self.folder)
-        # A relay that was set up afresh has lost the reports, and a new seat overwrites those in its slot.
+        # A newly created relay has no reports, and a new seat overwrites the report in its slot.
         known = {site.name: site for site in before.sites if site.report} if before else {}
         found = remote.sites_of(look)
         recalled = [site.name in known and _is_lost(known[site.name], site) for site in found]

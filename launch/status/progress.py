@@ -1,4 +1,4 @@
-"""The records of a run in progress, followed as its files grow: one `Row` for each worker, and the run's progress."""
+"""Follows the growing files of a running run: one `Row` for each worker, and the overall progress."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EVALUATING, FINISHING = "evaluating", "finishing"
 
 
 class Worker(Protocol):
-    """A worker as a board sees it: a process here or on a host, or a thread."""
+    """A worker as `Board` needs it: a local or remote process, or a thread."""
 
     number: int
     stats: Tail
@@ -59,7 +59,6 @@ class Row:
 
     @property
     def worker(self) -> int:
-        """The worker's number."""
         return self.record.number
 
 
@@ -96,7 +95,7 @@ class Board:
             Row(self.records.workers[worker.number], total, self.records, settings=settings) for worker in workers
         ]
         self._workers, self._folder = workers, folder
-        # Whether only a worker knows the number of steps, and writes it into the run's settings when it begins.
+        # A script may set the number of steps; a worker then writes it into the run's settings when it starts.
         self._awaits_total = settings is not None and settings.script.sets_steps
         self._activities = [Activities(worker.stats.path.parent) for worker in workers]
 

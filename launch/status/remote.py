@@ -1,15 +1,15 @@
-"""A run seen through its nodes, for `status`, `stop` and the dashboard.
+"""The state of a run as its nodes report it, for `status`, `stop` and the dashboard.
 
-A look has the run's name and steps, and for each worker
+A snapshot has the run's name and steps, and for each worker
 
 | key | |
 | --- | --- |
 | state | missing, waiting, ready, joining, training, leaving, finished, gone, or no answer |
 | | in a study also failed, and the two states of `degan.storage.runs.sites.compared` |
 | step, behind | its newest known step, and how far the furthest worker is ahead |
-| seen_s | seconds since it renewed its lease, as its clock and ours have it; null where it has none |
-| redis_bytes, redis_limit_bytes | the memory of its Redis, and the most that this may take; 0 for no limit |
-| why | why its node shows nothing; else empty |
+| seen_s | seconds since it renewed its lease, by its clock and ours; null without a lease |
+| redis_bytes, redis_limit_bytes | the memory of its Redis, and its limit; 0 for no limit |
+| why | why its node did not answer; otherwise empty |
 | stats, metrics | its newest line of statistics, and its newest metrics by name |
 | site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` that it has left |
 | history, by_class | in a study: the records of `degan.storage.runs.site_details`; null unless the site shares them |
@@ -42,20 +42,20 @@ from peers.errors import BusError, SetupError
 
 _Detail = TypeVar("_Detail", History, ByClass)
 
-# The states of a worker that is not at its node.
+# The states of a worker that is not connected.
 AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
-    """The experiment in a file; that of a study with its code and its identity. Raises UsageError."""
+    """The experiment in a file; for a study, with its code and its identity. Raises UsageError."""
     return study_folder.as_leader(file) or degan.settings.load(file)
 
 
 def looks(file: str, every_s: float | None = None) -> Iterator[dict[str, Any]]:
-    """Look at the nodes of an experiment file: once, or again and again, `every_s` seconds apart.
+    """Poll the nodes of an experiment file: once, or every `every_s` seconds.
 
     Raises:
-        UsageError: the file names no nodes, or they cannot be asked.
+        UsageError: the file names no nodes, or they cannot be queried.
     """
     settings = settings_of(file)
     with contextlib.closing(_visitor_of(settings, file)) as visitor:
@@ -69,10 +69,10 @@ def looks(file: str, every_s: float | None = None) -> Iterator[dict[str, Any]]:
 
 
 def ask_to_stop(file: str) -> list[int]:
-    """Ask all workers to end together, and to save; returns those that are there. Raises UsageError, as `looks`."""
+    """Ask all workers to save and stop together; returns those that are connected. Raises UsageError as `looks`."""
     settings = settings_of(file)
     asked, refused = set[int](), ""
-    # A site passes no request on, and a seat takes one only from its own user. Only the leader has all of them.
+    # Sites do not forward the request, and a seat accepts it only from its own user. The organiser has all logins.
     for visitor in _as_leader(settings, file) or [_visitor_of(settings, file)]:
         with contextlib.closing(visitor):
             try:
@@ -80,7 +80,7 @@ def ask_to_stop(file: str) -> list[int]:
             except BusError as error:
                 refused = str(error)
     if not asked and not refused and settings.security.study is not None:
-        # A relay that is away shows no site, and they would train on.
+        # An unreachable relay shows no site, although the sites may still be training.
         refused = next((one["why"] for look in looks(file) for one in look["workers"] if one["why"]), "")
     if refused and not asked:
         raise UsageError(refused)
@@ -88,7 +88,7 @@ def ask_to_stop(file: str) -> list[int]:
 
 
 def _as_leader(settings: degan.settings.Experiment, file: str) -> list[Visitor]:
-    """A visitor for each site, where the folder of a study is beside the file. Raises UsageError: it is damaged."""
+    """A visitor for each site, if a study's folder is beside the file. Raises UsageError if it is damaged."""
     if isinstance(settings.peers, int) or settings.security.folder is not None:
         return []
     try:
@@ -121,7 +121,7 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
 
 
 def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[str, Any]:
-    """One look, as the table above has it."""
+    """Build one snapshot, in the format of the module's docstring."""
     steps, is_study = settings.run.steps, settings.security.study is not None
     seated = seating.by_seat(settings, sights) if is_study else [seating.Seated(sight, None) for sight in sights]
     names = provenance.seats_of(settings)
@@ -153,7 +153,7 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[s
 
 
 def sites_of(look: Mapping[str, Any]) -> list[Site]:
-    """The sites in a look at a study."""
+    """The sites in a study's snapshot."""
     return [
         Site(
             one["worker"],

@@ -1,4 +1,4 @@
-"""A look of `launch.status.remote` as a table."""
+"""A snapshot of `launch.status.remote` as a text table."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from launch.status.table import OFFENCES, STATE, WORKER, Column, aligned, known
 
 
 def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
-    """One look as a table, and a line for each node that shows nothing; of a study also the sites' results."""
+    """The table, a line for each unreachable node, and for a study the sites' results."""
     workers = {one["worker"]: one for one in look["workers"]}
     records = Records({number: Worker(number) for number in workers})
     for number, one in workers.items():

@@ -1,7 +1,7 @@
-"""The traces in the slots of a study's relay, sorted by the seat and the experiment that they belong to.
+"""Assigns the records in the slots of a study's relay to the seat and the experiment that they belong to.
 
-A slot has a worker's number, which passes to another site when the list of seats changes, and its records stay when
-the settings change. A report or statistics of degan 0.2.0 name neither, and belong where the mark beside them does.
+A slot is keyed by worker number. That number passes to another site when the seats change, and the records remain when
+the settings change. Reports and statistics of degan 0.2.0 name neither, and follow the finish mark in their slot.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from peers.bus.redis.visitor import Sight
 
 
 class Seated(NamedTuple):
-    """The traces of one seat, all of one experiment.
+    """The records of one seat, all from one experiment.
 
     Attributes:
         provenance: None where the seat has left nothing, or nothing that names its experiment.
@@ -28,7 +28,7 @@ class Seated(NamedTuple):
 
 
 def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
-    """One for each of today's seats, from one `Sight` for each slot."""
+    """The records of each current seat, given one `Sight` for each slot."""
     marks = provenance.read_marks(settings, {slot: sight.mark for slot, sight in enumerate(sights) if sight.mark})
     of_marks = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
     named = {"mark": of_marks, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
@@ -52,12 +52,12 @@ def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
         if holder is not None and holder.seat != seat:
             lease = None
         elif lease is not None and best != _rank(ours, holder or ours):
-            # The site is here again, and its earlier records are of something else.
+            # The site has reconnected, and its earlier records belong to another experiment.
             found, origin = ({"news": number} if holder else {}), holder
 
         report = sights[found["report"]].report if "report" in found else {}
         news = sights[found["news"]].news if "news" in found else {}
-        # One mark of degan 0.2.0 that does not fit shows that the study has changed since such records were left.
+        # A mismatching mark of degan 0.2.0 shows that the study has changed since such records were left.
         is_unnamed = number not in marks and len(of_marks) == len(marks)
         if is_unnamed:
             report = report or ({} if number in named["report"] or origin else sight.report)
@@ -69,12 +69,12 @@ def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
 
 
 def _rank(ours: Provenance, one: Provenance) -> tuple[bool, bool]:
-    """How near a record is to today's study."""
+    """How closely a record matches the current experiment; higher is closer."""
     return one.experiment == ours.experiment, one.experiment == ours.experiment and one.terms == ours.terms
 
 
 def _newest(settings: Experiment, ours: Provenance, found: Mapping[int, Provenance]) -> dict[str, int]:
-    """For each seat the slot of its record that is nearest to today's study."""
+    """For each seat, the slot of the record that matches the current experiment best."""
     slots: dict[str, int] = {}
     for rank in sorted({_rank(ours, one) for one in found.values()}):
         slots |= provenance.by_seat(settings, {slot: one for slot, one in found.items() if _rank(ours, one) == rank})

@@ -1,6 +1,6 @@
-"""The run as a table: live on a terminal, plain lines elsewhere, and a summary at the end.
+"""The progress table of a run: live on a terminal, plain lines elsewhere, and a summary at the end.
 
-A column shows itself where its key is in the workers' records, so the table knows no mode.
+A column appears if its key is in the workers' records, so the table does not depend on the mode.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from launch.status.notebook import NotebookDisplay, is_kernel
 from launch.status.progress import Board, Progress, Row
 
 REDRAW_S = 0.5
-# Without a terminal, the line of a worker that stands still is repeated so often.
+# Without a terminal, the interval at which a stalled worker's line is repeated.
 REPEAT_S = 10.0
 UNKNOWN = "-"
-# The characters of a line that every terminal shows whole.
+# A line width that fits every terminal.
 WIDTH = 80
 COLOURS = {"starting": "yellow", "training": "cyan", "finished": "green", "alone": "magenta", "died": "bold red"}
 COLOURS |= {"stopped": "yellow"}
-# The characters of a stage that a table has room for.
+# The maximum length of a stage's text.
 STAGE_WIDTH = 48
 # A longer title takes two lines, so that it pushes no other column out.
 TITLE_WIDTH = 10
-# The lines of a live table beside its rows: progress, two of titles, the number of the other workers, the cursor's.
+# The lines of a live table other than rows: progress, two title lines, the count of hidden workers, the cursor.
 FRAME_LINES = 5
 MOST_STAGES = 4
 
@@ -54,7 +54,7 @@ class Column:
         unless: the column is shown only where no worker's newest line has this key.
         right: whether the text is aligned to the right.
         spare: the order in which a narrow terminal leaves columns out, highest first; 0 is always shown.
-        width: its least width in characters.
+        width: its minimum width in characters.
     """
 
     title: str
@@ -72,7 +72,7 @@ class Column:
 
 
 def known(value: float | None, text: Callable[[float], str]) -> str:
-    """`text(value)`, or a dash for None; only characters that every terminal has."""
+    """`text(value)`, or an ASCII dash for None."""
     return UNKNOWN if value is None else text(value)
 
 
@@ -107,7 +107,7 @@ def _parent(row: Row) -> str:
 
 
 def _offences(row: Row) -> str:
-    """The offences that the worker has counted by peer, and the peers that it has banned: `w2: 3, w7: banned`."""
+    """The violations that the worker has counted by peer, and the peers it has banned: `w2: 3, w7: banned`."""
     offences, banned = facts.offences(row.record), facts.banned(row.record)
     told = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
     return _some(told) or UNKNOWN
@@ -118,7 +118,7 @@ def _some(texts: list[str]) -> str:
     return ", ".join(texts[:3]) + (f", and {len(texts) - 3} more" if len(texts) > 3 else "")
 
 
-# Before the key of a principal metric, among the keys that columns need.
+# The prefix of a principal metric's key in `Column.needs`.
 MEASURED = "measured "
 
 
@@ -164,7 +164,7 @@ ROUNDS = (
     _number("swaps", "swaps", count, spare=3),
     _number("late", "late", count, spare=6),
 )
-# Stands for a metric of the user's, whose name `shown` puts in.
+# A placeholder for a custom metric; `shown` fills in its name.
 CUSTOM = metrics.Kind("custom metric", "custom metric")
 PRINCIPAL = (*metrics.PRINCIPAL, CUSTOM)
 BESIDE = tuple(_beside(kind) for kind in metrics.PRINCIPAL if kind.beside)
@@ -229,7 +229,7 @@ def shown(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
         kind = metrics.kind_of(name)
         keys.add(MEASURED + (CUSTOM.key if metrics.is_custom(name) else kind.key))
         columns = [replace(one, title=kind.word) if one.title == CUSTOM.word else one for one in columns]
-    # These keys exist from the start, and have no meaning as long as they count nothing.
+    # These keys always exist, so hide their columns while the counts are zero.
     for key, count_of in (("offences", facts.offences), ("dropped", facts.dropped)):
         if not any(count_of(row.record) for row in rows):
             keys.discard(key)
@@ -237,7 +237,7 @@ def shown(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
 
 
 def remark(row: Row) -> str:
-    """What a person must know to read the run's principal metric: that test samples are few, or its floor."""
+    """The context needed to read the principal metric: a warning about few test samples, or its floor."""
     name = facts.principal(row.records) or ""
     kind = metrics.kind_of(name)
     if doubt := facts.doubt(row.records, name):
@@ -248,7 +248,7 @@ def remark(row: Row) -> str:
 
 
 def remarks(rows: Sequence[Row]) -> list[str]:
-    """The remarks on the run's metrics, for below a table."""
+    """The notes on the run's metrics, shown below a table."""
     return [
         text
         for row in rows[:1]
@@ -258,7 +258,6 @@ def remarks(rows: Sequence[Row]) -> list[str]:
 
 
 def symptoms_of(rows: Sequence[Row]) -> list[symptoms.Symptom]:
-    """The symptoms of the run."""
     return symptoms.of_run(rows[0].records, rows[0].settings) if rows else []
 
 
@@ -282,7 +281,7 @@ def _stage(row: Row) -> str:
 
 
 def widths(rows: Sequence[Row], columns: Sequence[Column]) -> dict[Column, int]:
-    """The characters that each column needs."""
+    """The width that each column needs."""
     return {
         column: max(column.width, *(len(text) for text in (*column.heading, *map(column.show, rows))))
         for column in columns
@@ -355,7 +354,7 @@ class PlainDisplay:
         self._tell_symptoms()
 
     def update(self) -> None:
-        """Read the new lines and print the due ones."""
+        """Read new records, and print the lines that are due."""
         self._board.update()
         now = time.monotonic()
         due = [row for row in self._board.rows if self._is_due(row, now)]
@@ -383,13 +382,13 @@ class PlainDisplay:
 class LiveDisplay:
     """The run's progress and its table on a terminal, drawn twice a second; log lines scroll above.
 
-    A column keeps its place and never becomes narrower, so that the numbers stand still.
+    A column keeps its place and never becomes narrower, so that the numbers do not shift.
     """
 
     def __init__(self, board: Board) -> None:
 
         self._board, self._drawn = board, 0.0
-        # The steps have their last width from the beginning.
+        # Reserve the final width of the step column.
         self._widths = {STEP: max(len(f"{row.total}/{row.total}") for row in board.rows)}
         # Only this thread draws: a refreshing thread would collide with the printing of log lines.
         self._live = Live(auto_refresh=False, transient=True)
@@ -473,7 +472,7 @@ def _progress_text(progress: Progress) -> str:
 
 
 def _most_telling(rows: Sequence[Row], most: int) -> list[Row]:
-    """So many rows in their order: workers in trouble first, then the slowest."""
+    """At most `most` rows, in worker order, preferring workers in trouble and then the slowest."""
     ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
     return sorted(ranked[:most], key=lambda row: row.worker)
 

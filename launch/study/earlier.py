@@ -1,6 +1,6 @@
-"""In the organiser's folder of a study, `earlier/N` keeps what no longer belongs to the study's file.
+"""Moves results that no longer match the study's file to `earlier/N` in the organiser's folder.
 
-The relay may have lost it, so nothing is deleted.
+Nothing is deleted, because the relay may no longer have it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def holds_another_experiment(folder: Path, settings: Experiment, digests: Mappin
     """Whether the folder has a report or a model of other settings, code or initial weights.
 
     Args:
-        digests: as of `degan.storage.runs.sites.Study`.
+        digests: see `degan.storage.runs.sites.Study`.
     """
     study, models = sites.read(folder), models_in(folder)
     if study is None or not (models or any(site.report for site in study.sites)):
@@ -32,7 +32,7 @@ def holds_another_experiment(folder: Path, settings: Experiment, digests: Mappin
     if study.experiment:
         return study.experiment != provenance.experiment_of(settings)
 
-    # degan 0.2.0 left the first model beside the settings of later experiments, so the model's own count too.
+    # degan 0.2.0 left the first model beside the settings of later experiments, so check the model's own settings too.
     stored = read_run(folder).experiment
     agreed = [manifest_of(model).get("agreed", {}) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
@@ -55,12 +55,12 @@ def manifest_of(model: Path) -> dict[str, Any]:
 
 
 def put_all_aside(folder: Path) -> Path:
-    """Move all of the folder; returns the new place, which is a run folder too. Raises OSError."""
+    """Move the folder's content; returns the new location, which is a run folder too. Raises OSError."""
     return _move(folder, [path for path in folder.iterdir() if path.name != FOLDER])
 
 
 def put_model_aside(folder: Path, model: Path) -> Path:
-    """Move one checkpoint, with a copy of the settings; returns as `put_all_aside`. Raises OSError."""
+    """Move one checkpoint, with a copy of the settings; returns the new location. Raises OSError."""
     target = _move(folder, [model])
     (target / SETTINGS).write_bytes((folder / SETTINGS).read_bytes())
     return target
@@ -69,7 +69,7 @@ def put_model_aside(folder: Path, model: Path) -> Path:
 def _move(folder: Path, paths: Sequence[Path]) -> Path:
     places = (folder / FOLDER / str(number) for number in itertools.count(1))
     target = next(place for place in places if not place.exists())
-    # If this is interrupted, the folder still names the experiment of what is left in it.
+    # Move the identifying files last, so that after an interruption they still describe what remains.
     for path in sorted(paths, key=lambda path: path.name in (sites.FILE, SETTINGS)):
         moved = target / path.relative_to(folder)
         moved.parent.mkdir(parents=True, exist_ok=True)

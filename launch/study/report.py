@@ -1,4 +1,4 @@
-"""`degan report study.yaml`: the leader's folder of a study, with its table, its page and its final model."""
+"""`degan report study.yaml`: writes the organiser's folder of a study, with its page, tables and final model."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def write(file: str, out: str | None, log: Log) -> int:
     """Write or update the folder from what the sites have left at the relay; returns the exit code.
 
     Raises:
-        UsageError: the file is of no study that is led here, the relay does not answer, `out` holds something else,
+        UsageError: the study's folder is not beside the file, the relay does not answer, `out` holds something else,
             or the sites disagree on the final model.
     """
     study = study_folder.folder_of(file, None)
@@ -58,13 +58,13 @@ def update(
     fetch_model: Callable[[], object],
     log: Log,
 ) -> int:
-    """Bring the folder up to date with a look at the relay; returns the exit code.
+    """Bring the folder up to date with a snapshot of the relay; returns the exit code.
 
-    Afterwards the folder has no figure and no model of another experiment, and no model that the sites do not agree on.
+    Afterwards the folder has no result and no model of another experiment, and no model that the sites do not agree on.
 
     Args:
-        digests: as of `degan.storage.runs.sites.Study`.
-        fetch_model: as `degan.worker.fetch_result.fetch`; it prints why, if it fails.
+        digests: see `degan.storage.runs.sites.Study`.
+        fetch_model: runs `degan.worker.fetch_result.fetch`, and prints the cause if that fails.
     """
     if earlier.holds_another_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
@@ -134,7 +134,7 @@ def _why_no_model(settings: Experiment) -> str:
 
 
 def _fetch_model(file: str, settings: Experiment, folder: Path) -> None:
-    """The process prints why, if it fails."""
+    """Fetch the model in a subprocess, which prints the cause if it fails."""
     study = study_folder.folder_of(file, None)
     with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
         worker = study_folder.lend_seat(file, settings, Path(secrets))

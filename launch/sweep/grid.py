@@ -12,7 +12,7 @@ from typing import NamedTuple
 from degan.errors import UsageError
 
 MOST_RUNS = 10_000
-# The characters of a folder's name, which becomes a label on pages and a word in shells.
+# Characters to replace in a folder's name, which is also used as a label and as a shell argument.
 _STRANGE = re.compile(r"[^A-Za-z0-9.=,+-]+")
 _LONGEST = 100
 _OPENING, _CLOSING = "[{", "]}"
@@ -32,7 +32,7 @@ def cells(grid: Sequence[str]) -> list[Cell]:
         grid: texts such as `mode.parts=1,4` or `seed=1..3`.
 
     Raises:
-        UsageError: a text is no list of values, or a key is there twice.
+        UsageError: a text is not a list of values, or a key is repeated.
     """
     axes = [_axis(text) for text in grid]
     keys = [key for key, _ in axes]
@@ -66,7 +66,7 @@ def _axis(text: str) -> tuple[str, list[str]]:
 
 
 def _parts(text: str) -> Iterator[str]:
-    """The text between the commas that are in no bracket."""
+    """Split at the commas outside of brackets."""
     depth = start = 0
     for place, character in enumerate(text):
         depth += (character in _OPENING) - (character in _CLOSING)
@@ -77,7 +77,7 @@ def _parts(text: str) -> Iterator[str]:
 
 
 def _counted(part: str) -> Iterator[str]:
-    """`1..3` as 1, 2 and 3; anything else as it is."""
+    """Expand `1..3` to 1, 2 and 3; any other value is kept."""
     ends = re.fullmatch(r"(-?\d{1,18})\.\.(-?\d{1,18})", part)
     if ends is None:
         yield part

@@ -8,8 +8,8 @@ They run here, on hosts, or as jobs of Slurm: by `launch local`, `launch hosts` 
     DIR/log.txt            the lines of the sweep itself
     DIR/compare.html       all of them on one page
 
-What always holds: a run with a line of exit code 0 is not repeated, so a sweep that was killed at any time goes on with
-what is missing, and so does one with more values. A failed run stops no other one.
+Invariant: a run recorded with exit code 0 is never repeated. A sweep that was killed at any point, or extended by more
+values, thus resumes with the missing runs. A failed run does not stop the others.
 """
 
 from __future__ import annotations
@@ -47,18 +47,17 @@ from launch.sweep import grid
 from launch.sweep.grid import Cell
 
 JOURNAL, PAGE = "sweep.jsonl", "compare.html"
-# For a run that hangs: after a signal a run saves, copies its folders from the hosts, and writes its report.
+# The time a signalled run gets to save, copy its folders from the hosts and write its report, before it is killed.
 GRACE_S = 3600.0
 
 
 class Way(NamedTuple):
-    """Where the runs of a sweep run: a command of `launch`.
+    """The `degan` command that starts the runs of a sweep.
 
     Attributes:
-        command: its name.
-        resume: the words with which it goes on with a run.
-        mark: the file of a run folder with which it can go on.
-        options: the same words for all runs.
+        resume: the arguments that resume a run.
+        mark: the file in a run folder that shows that it can be resumed.
+        options: further arguments for all runs.
     """
 
     command: str
@@ -78,8 +77,8 @@ class Sweep:
 
     Attributes:
         base: the settings that all runs begin with.
-        resume: go on with the sweep in `out`.
-        code: a file of own networks and data.
+        resume: whether to resume the sweep in `out`.
+        code: a file with custom networks and data.
     """
 
     out: Path
@@ -92,12 +91,11 @@ class Sweep:
     commands: Commands = field(default_factory=Commands)
 
     def folder(self, cell: Cell) -> Path:
-        """The run folder of a cell."""
         return self.out / cell.name
 
     @property
     def finished(self) -> set[str]:
-        """The names of the runs that have ended well."""
+        """The names of the runs that succeeded."""
         return {line["run"] for line in self.journal() if line.get("code") == 0 and isinstance(line.get("run"), str)}
 
     def journal(self) -> list[dict[str, Any]]:
@@ -126,7 +124,7 @@ def make(
     """Check a sweep with all of its runs; nothing is written.
 
     Raises:
-        UsageError: a setting or a value does not fit, or the folder has another sweep.
+        UsageError: a setting or a value is invalid, or the folder has another sweep.
     """
     file = degan.settings.file_for(file, os.environ, code)
     if at_once < 1:
@@ -147,7 +145,7 @@ def make(
 
 
 def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -> None:
-    """Refuse a folder that does not fit to `resume`. Raises UsageError."""
+    """Raise UsageError if the folder's content contradicts `resume`."""
     if (folder / SETTINGS).exists():
         if not resume:
             raise UsageError(f"{folder} already holds a sweep; choose another --out, or resume it: --resume")
@@ -163,7 +161,7 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
 
 
 def way_of(where: str, hosts: str | None, options: str) -> Way:
-    """The way of `--on`, with the hosts and the options of its command. Raises UsageError."""
+    """The launcher for `--on`, with its hosts and options. Raises UsageError."""
     way = {way.command: way for way in (LOCAL, HOSTS, SLURM)}[where]
     if (hosts is not None) != (way is HOSTS):
         raise UsageError(f"--on {where}: {'give' if way is HOSTS else 'leave out'} --hosts")
@@ -175,7 +173,7 @@ def way_of(where: str, hosts: str | None, options: str) -> Way:
 
 @dataclass
 class _Run:
-    """A run that goes on: its process, and the file with its output."""
+    """A running run: its process and its output file."""
 
     cell: Cell
     process: processes.Child
@@ -187,10 +185,10 @@ def run(sweep: Sweep, log: Log) -> int:
     """Run all that is missing, and write the page; returns the exit code: 0, 1 where a run has failed, 128 + a signal.
 
     Raises:
-        UsageError: another start holds the folder, or it cannot be written.
+        UsageError: another process has locked the folder, or it cannot be written.
     """
     with lock.held(sweep.out, log.warn):
-        # Another sweep may have ended there since this one was made.
+        # Another sweep may have ended there since this one was checked.
         _check_folder(sweep.out, sweep.base, sweep.resume)
         return _run_missing(sweep, log)
 
@@ -198,7 +196,7 @@ def run(sweep: Sweep, log: Log) -> int:
 def _run_missing(sweep: Sweep, log: Log) -> int:
     try:
         sweep.out.mkdir(parents=True, exist_ok=True)
-        # Whole or not at all: a sweep that is killed now can go on.
+        # Atomic, so that a sweep that is killed now can be resumed.
         write_whole(sweep.out / SETTINGS, degan.settings.dump(sweep.base))
     except OSError as error:
         raise UsageError(f"cannot write to {sweep.out}: {error.strerror or error}") from None
@@ -244,7 +242,7 @@ def _start(sweep: Sweep, cell: Cell) -> _Run:
 
 
 def _note(sweep: Sweep, one: _Run, log: Log) -> None:
-    """Write the line of a run that has ended."""
+    """Append an ended run to the journal."""
     seconds, code = time.monotonic() - one.began_s, one.process.returncode
     last = processes.last_lines(one.output, count=1) or [processes.how_it_ended(code)]
     why = "" if code == 0 else last[0].strip().removeprefix("error: ")
@@ -288,7 +286,7 @@ def _row(folder: Path) -> list[str]:
     try:
         run = read_run(folder, has_pictures=False)
     except UsageError:
-        # A person may have removed the folder of a finished run.
+        # The user may have removed the folder of a finished run.
         return [folder.name, "", "-", "-", "-", "-"]
     name = facts.principal(run) or ""
     values = [point.value for point in facts.curve(run, name)]

@@ -1,4 +1,4 @@
-"""The attacks on a run: what they found, beside what the model is good for."""
+"""The results of privacy attacks on a run, beside the model's utility."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def interval(finding: Finding) -> str:
 
 
 def _table(rows: Sequence[dict[str, Finding]]) -> Table:
-    """One row for each attack and case; the last row is the chance of an attacker who guesses."""
+    """One row for each attack and case, and a last row with the chance level."""
     head = ["attack", "case", "step", *(finding.title for finding in rows[0].values())]
     cells: list[Row] = []
     for row in rows:
@@ -66,7 +66,7 @@ def _table(rows: Sequence[dict[str, Finding]]) -> Table:
 def _roc(rows: Mapping[tuple[str, str], Mapping[str, Finding]], curves: Sequence[Finding]) -> Figure | None:
     """The curve of each attack in its best case, with logarithmic axes; none where there is no curve.
 
-    The left end matters: an attack that is sure of a few members is a danger to these.
+    Low false positive rates matter most: an attack that identifies a few members with confidence endangers them.
     """
     best: dict[str, tuple[float, Finding]] = {}
     for each in curves:

@@ -1,4 +1,4 @@
-"""The rounds in which each worker took part, in a run whose workers come and go."""
+"""The rounds in which each worker took part, in a run where workers may join and leave."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MOST_SPANS = 20
 def sentences(run: Run) -> list[str]:
     """A few sentences for each worker whose records are in the folder."""
     settings = run.experiment
-    # The folder of a study's leader has only the lines that it has seen; its table has the sites' own counts.
+    # The organiser's folder has only the lines that it has polled; the study's sections use the sites' own records.
     if settings is None or not attendance.is_kept(settings) or run.study is not None:
         return []
 

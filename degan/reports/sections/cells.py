@@ -1,4 +1,4 @@
-"""Cellular coevolution: the grid, whose children live where, and the mixtures."""
+"""Cellular coevolution: the grid, the lineage of the generators, and the mixtures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from degan.storage.runs.records import number, whole
 
 
 def section(run: Run) -> list[Block]:
-    """The cell with the best mixture, and the figures."""
+    """The cell with the best mixture, and the charts."""
     if not any("g_parent" in newest_line(run, cell) for cell in run.workers):
         return []
     scores = {cell: score for cell, worker in run.workers.items() if (score := worker.last("score")) is not None}
@@ -55,7 +55,7 @@ def _story(cell: int, line: Mapping[str, object]) -> str:
 
 
 def _grid(run: Run, scores: Mapping[int, float]) -> Table | None:
-    """The cells at their places, each with the distance of its mixture."""
+    """The cells in their grid positions, each with the Fréchet distance of its mixture."""
     if run.experiment is None or not isinstance(run.experiment.mode, Cellular):
         return None
     width, height = run.experiment.mode.shape(run.size)
@@ -69,7 +69,7 @@ def _grid(run: Run, scores: Mapping[int, float]) -> Table | None:
 
 
 def _lineage(run: Run) -> Table | None:
-    """For each cell, the share of its noted generations whose parent was of each cell."""
+    """For each cell, the fraction of its logged generations whose parent came from each cell."""
     shares = {}
     for cell, worker in run.workers.items():
         parents = [parent[0] for line in worker.lines if (parent := _parent(line))]

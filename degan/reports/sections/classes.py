@@ -11,7 +11,7 @@ from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number, whole
 
-# Confusion matrices on a page, and the fields of all but the first.
+# The maximum number of confusion matrices on a page, and of cells in all but the first.
 MOST_CONFUSIONS, MOST_FIELDS = 16, 20_000
 
 
@@ -21,7 +21,7 @@ def confusion(run: Run) -> list[Block]:
 
 
 def other_confusions(run: Run) -> list[Block]:
-    """The same of each worker whose matrix is another one."""
+    """As `confusion`, for the other workers whose matrices differ."""
     first_with: dict[str, int] = {}
     for worker, record in run.confusions.items():
         first_with.setdefault(str(record.get("counts")), worker)
@@ -47,7 +47,7 @@ def _confusion(run: Run, worker: int) -> Table | None:
 
 
 def confusion_table(run: Run, counts: object, title: str, aside: str) -> Table | None:
-    """A confusion matrix as a record has it; None where that is no square of numbers."""
+    """A confusion matrix from a record; None unless it is square."""
     rows = [[number(value) for value in as_list(row)] for row in as_list(counts)]
     if any(len(row) != len(rows) for row in rows):
         return None
@@ -99,7 +99,7 @@ def accuracies(run: Run) -> list[Block]:
 
 
 def class_names(run: Run, size: int) -> list[str]:
-    """The names of so many classes; their numbers where the shards know of other classes."""
+    """The names of `size` classes; their indices if the shards list a different number."""
     if run.shards is not None and len(run.shards.classes) == size:
         return run.shards.classes
     return [str(index) for index in range(size)]

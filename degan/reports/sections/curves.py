@@ -1,4 +1,4 @@
-"""The curves of the training: its quality on the first screen; below, the other metrics and the losses."""
+"""Training curves: the principal metric on the first screen, and the other metrics and the losses below."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number
 
-# The figures of a step by their keys in the statistics. One that an algorithm notes has its key as its title.
+# Chart titles by statistics key. A value that an algorithm logs uses its key as the title.
 TITLES = {
     "d_loss": "Discriminator loss",
     "g_loss": "Generator loss",
@@ -24,19 +24,19 @@ TITLES = {
     "accuracy": "Training accuracy",
     "rmse": "Training RMSE",
 }
-# The other keys that degan writes: those of the progress, the network and the cells.
+# The other keys that degan writes: progress, network and cells. They get no chart here.
 NO_FIGURE = re.compile(
     r".*_(s|bytes)|step|images|staleness_(mean|max)|parts|live_peers|heard_of|alone_steps|retries"
     r"|absences|absent_weight|clipped|distance|gap"
     r"|round|leader|cohort|answered|void_rounds|late|swaps|swaps_missed"
     r"|[gd]_rate|g_generation|score"
 )
-# The height of a chart that fills the room beside the samples.
+# The height of a chart that fills the space beside the samples.
 BESIDE_SAMPLES = 340
 
 
 def quality(run: Run) -> list[Block]:
-    """The principal metric with its last and its best value; a loss where no quality was measured."""
+    """The principal metric with its last and best value; a loss if no metric was measured."""
     name = facts.principal(run)
     drawn = None if name is None else _of_metric(run, name, BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
     if name is None or drawn is None:
@@ -54,18 +54,18 @@ def quality(run: Run) -> list[Block]:
 
 
 def _beside(run: Run, name: str) -> str:
-    """The end of a sentence with the reference of a metric, as a range over the workers; "" where it has none."""
+    """A clause with the range of the metric's reference over the workers; "" if it has no reference."""
     span = " to ".join(dict.fromkeys(map(short, facts.span(run, metrics.kind_of(name).beside))))
     return span and f"; trained on a worker's own real data, the same classifier has {span}"
 
 
 def _has_samples(run: Run) -> bool:
-    """Whether the chart stands beside samples; a verdict takes that place."""
+    """Whether the chart is placed beside samples. A verdict takes that place."""
     return bool(run.pictures) and not run.plain.get("classifier") and not run.verdicts
 
 
 def training(run: Run) -> list[Block]:
-    """The losses, what the algorithm notes, and the metrics that the first screen does not have."""
+    """The losses, the values that the algorithm logs, and the metrics that are not on the first screen."""
     principal = facts.principal(run) or ""
     on_first_screen = principal, metrics.kind_of(principal).beside
     others = [_of_metric(run, name) for name in facts.measured(run) if name not in on_first_screen]

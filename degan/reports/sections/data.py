@@ -1,4 +1,4 @@
-"""The data of a run: the classes in each worker's shard, and the data set as the workers found it."""
+"""The data of a run: the classes in each worker's shard, and the dataset as each worker loaded it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from degan.storage.runs.records import number
 
 
 def section(run: Run) -> list[Block]:
-    """The shards; and each different record of the data, open where a worker has left something out or warns."""
+    """The shards, and each distinct data record, expanded if it has warnings or skipped files."""
     if not run.shards and not run.data:
         return []
     labels = Labels.of(run.experiment)
     if run.experiment is not None and run.experiment.is_script:
-        # Of its data a script tells only the number of training samples.
+        # A script reports only its number of training samples.
         rows = [(labels.name(worker), count(sum(_counts(one, "train")))) for worker, one in sorted(run.data.items())]
         return [Heading("Data"), Table(["", "training samples"], rows)]
 
@@ -52,7 +52,7 @@ def _counts(record: Mapping[str, object], part: str) -> list[float]:
 
 
 def _facts(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
-    """The rows of a record, which may be of another version or damaged: what cannot be read is left out."""
+    """The rows of a data record. It may be damaged or of another version, so unreadable fields are skipped."""
     training, test = (count(sum(_counts(record, part))) for part in ("train", "test"))
     yield "data", f"{record.get('data', '')} {record.get('root', '')}".strip()
     yield "samples", f"{training} training, {test} test; classes: {count(len(as_list(record.get('classes'))))}"

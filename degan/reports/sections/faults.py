@@ -1,4 +1,4 @@
-"""The faults of a run: silent workers, restarts, drops, offences, void rounds, unreadable lines."""
+"""The faults of a run: silent workers, restarts, dropped messages, violations, void rounds, unreadable lines."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Worker
 
-# The gate leaves out a contribution of an honest worker now and then: fewer offences than this are no fault.
+# The update filter occasionally drops an honest worker's update, so fewer violations than this are not reported.
 SUSPICIOUS = 3
 # Further sentences are only counted.
 MOST_LINES = 20
-# The time of a run is cut into so many columns, each with the number of its events.
+# The number of time bins in the chart of events.
 PERIODS = 48
 
 

@@ -1,4 +1,4 @@
-"""Parts of records that may be damaged, or of another version: what has another type than expected is empty."""
+"""Tolerant access to records that may be damaged or of another version: a value of the wrong type reads as empty."""
 
 from __future__ import annotations
 
@@ -8,17 +8,15 @@ from degan.storage.runs.folder import Run
 
 
 def as_list(given: object) -> list[object]:
-    """A list of JSON."""
     return given if isinstance(given, list) else []
 
 
 def as_map(given: object) -> dict[str, object]:
-    """An object of JSON."""
     return given if isinstance(given, dict) else {}
 
 
 def by_peer(given: object, size: int) -> dict[int, object]:
-    """An object whose keys are the numbers of workers, in a run of `size` workers."""
+    """A JSON object keyed by worker number, without keys outside of `range(size)`."""
     values = as_map(given).items()
     return {int(name): value for name, value in values if name.isdecimal() and len(name) < 9 and int(name) < size}
 

@@ -1,4 +1,4 @@
-"""The network of a run on a graph: what has travelled on its edges, and how far the workers are apart."""
+"""A run on a graph: the traffic on its edges, and the distance between the workers' weights."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
 
 
 def apart(run: Run) -> list[Sample]:
-    """A bound on the workers' distance to their mean, as the root of the mean square, at each step that all have noted.
+    """A bound on the workers' distance to their mean, as a root mean square, at each step that all have logged.
 
     With symmetric weights w and the gap g, the sum of the squared distances to the mean is at most 1 / (2 g) times the
-    sum of w_ij |x_i - x_j|^2 over all i and j. Of the latter each worker notes its own part.
+    sum of w_ij |x_i - x_j|^2 over all i and j. Each worker logs its own term of that sum.
     """
     workers = list(run.workers.values())
     gap = min((worker.last("gap") or 0.0 for worker in workers), default=0.0)
@@ -47,7 +47,7 @@ def apart(run: Run) -> list[Sample]:
 
 
 def _edges(run: Run) -> Table | None:
-    """The bytes of the states that each worker has used of each other one, with their mean age."""
+    """The bytes that each worker has used from each neighbour, with their mean staleness."""
     sizes, tips = {}, {}
     for reader in range(run.size):
         for sender, noted in by_peer(newest_line(run, reader).get("neighbours"), run.size).items():

@@ -1,4 +1,4 @@
-"""What has travelled between the workers: the bytes in a sentence, and charts that a fault unfolds."""
+"""The traffic between the workers: a summary of the bytes, and charts that are expanded if the run has a fault."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from degan.storage.runs.folder import Run
 
 
 def traffic(run: Run) -> list[Block]:
-    """The bytes of all workers, beside those of a full exchange and those of the mode's formula."""
+    """The total bytes, beside those of a full exchange and the mode's prediction."""
     sent = facts.total(run, "sent_bytes")
     if not sent:
         return []
@@ -29,7 +29,7 @@ def traffic(run: Run) -> list[Block]:
 
 
 def _beside_the_formula(run: Run, way: str) -> str:
-    """Empty unless every worker has a prediction: a sum of some would not compare."""
+    """Empty unless every worker has a prediction, because a partial sum is not comparable."""
     workers = [worker for worker in run.workers.values() if worker.lines]
     measured = facts.complete_total(workers, f"{way}_bytes")
     predicted = facts.complete_total(workers, f"predicted_{way}_bytes")
@@ -58,7 +58,7 @@ def _statistics(run: Run) -> Iterator[Figure | None]:
     yield of(f"Waiting for data per {labels.step}", "data_s", seconds)
     yield of("Sent so far", "sent_bytes", octets, smooth=False)
     yield of("Received so far", "received_bytes", octets, smooth=False)
-    # A round of a leader is not late but void.
+    # Rounds with a leader have no staleness: they complete or are void.
     if not facts.has_rounds(run):
         yield of("Staleness, mean (rounds)", "staleness_mean", short)
         yield of("Staleness, maximum (rounds)", "staleness_max", short)
@@ -80,9 +80,9 @@ def _lags(run: Run) -> Table | None:
 
 
 def _over_bytes(run: Run) -> Figure | None:
-    """The return on the bytes: the worst worker's principal metric over the bytes that all workers had sent."""
+    """The worst worker's principal metric against the total bytes sent."""
     name = facts.principal(run)
-    # Some of the bytes are not known where workers have their records elsewhere.
+    # The total is unknown if some workers' records are on other hosts.
     if name is None or run.absent:
         return None
     points = [

@@ -1,4 +1,4 @@
-"""Privacy: what the noise guarantees, by distance in the graph and for each pair, beside what attacks have reached."""
+"""The privacy guarantee of the noise, by graph distance and for each pair, beside the bounds that attacks prove."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEFECT = "An attack has proven more than the bound, with 95% confidence. This is
 
 
 def section(run: Run) -> list[Block]:
-    """The figures of the record; a damaged one has fewer."""
+    """The values of the privacy record; unreadable ones are skipped."""
     record = run.privacy
     if not record:
         return hidden(run)
@@ -81,7 +81,7 @@ def _text(epsilon: float) -> str:
 
 
 def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None, labels: Labels) -> Iterator[Row]:
-    """The bounds on epsilon: the guarantees from above, the attacks from below."""
+    """The bounds on epsilon: upper ones from the guarantee, and lower ones from attacks."""
     if not record.get("gaps"):
         yield [Cell("all other workers together", is_strong=True), "at most", _text(_value(record.get("epsilon")))]
     for key, who in (("worst", "the worst single worker"), ("coalition", "the worst neighbours together")):
@@ -97,21 +97,21 @@ def _reached(run: Run) -> tuple[float, str] | None:
     """The largest epsilon that an attack on this run proves, and the attack's name; None without attacks."""
     if not run.attacks:
         return None
-    # Scipy takes a part of a second to load, and most runs have no attacks.
+    # SciPy is slow to import, and most runs have no attacks.
     from degan.research.privacy.proven import proven
 
     return proven(run.attacks, number(run.privacy.get("delta")) or 0.0)
 
 
 def _by_distance(record: Mapping[str, object]) -> Table | None:
-    """By the edges between two workers, the mean and the largest epsilon."""
+    """The mean and the largest epsilon by graph distance."""
     pairs = {distance: as_list(pair) for distance, pair in as_map(record.get("by_distance")).items()}
     rows = [[distance, *(_text(_value(each)) for each in pair)] for distance, pair in pairs.items() if len(pair) == 2]
     return Table(["edges between two workers", "mean epsilon", "largest"], rows) if rows else None
 
 
 def _by_pair(record: Mapping[str, object], labels: Labels) -> Table | None:
-    """The epsilons of all pairs; None where the record has no square."""
+    """The epsilon of each pair; None unless the record has a square matrix."""
     rows = [[_value(each) for each in as_list(row)] for row in as_list(record.get("pairs"))]
     if any(len(row) != len(rows) for row in rows):
         return None

@@ -1,4 +1,4 @@
-"""The network of a run with rounds: leaders, answers, void rounds, and whose discriminators went where."""
+"""The rounds of a run: leaders, answers, void rounds and discriminator swaps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pictures of a run: its samples over the steps beside real ones, those of each worker, and possible copies."""
+"""The images of a run: generated samples by step beside real ones, each worker's samples, and possible copies."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import Picture
 
-# A grid has rows for so many classes.
+# The maximum number of class rows in a grid.
 MOST_NAMES = 100
 
 
 def film(run: Run) -> list[Block]:
-    """The samples of the first worker, each with the quality that this worker has measured there."""
+    """The first worker's samples, each with the principal metric at that step."""
     if not run.pictures or _has_only_reals(run):
         return []
     name = facts.principal(run) or ""
@@ -49,7 +49,7 @@ def without_reals(run: Run) -> Run:
 
 
 def left_out(run: Run) -> list[Block]:
-    """Where the images are that `without_reals` leaves out."""
+    """A note on where to find the images that `without_reals` removes."""
     files = [REALS] * any(picture.is_reals for picture in run.pictures) + [f"wN/{NEAREST}"] * bool(run.nearest)
     if not files:
         return []
@@ -58,7 +58,7 @@ def left_out(run: Run) -> list[Block]:
 
 
 def _has_only_reals(run: Run) -> bool:
-    """Whether the run is of a classifier, which has no samples to wait for."""
+    """Whether the run trains a classifier, and so generates no samples."""
     return bool(run.plain.get("classifier")) and all(picture.is_reals for picture in run.pictures)
 
 
@@ -67,14 +67,14 @@ def _draws_none(run: Run) -> bool:
 
 
 def _row_names(run: Run) -> str:
-    """The class names that the font of a grid may lack; it has their numbers then."""
+    """The class names that the grid's font may not render; the grid shows their numbers instead."""
     names = run.shards.classes if run.shards and run.experiment and run.experiment.conditional else []
     rare = [f"class {label} is {name}" for label, name in enumerate(names[:MOST_NAMES]) if not name.isascii()]
     return f"Rows: {'; '.join(rare)}." if rare else ""
 
 
 def of_workers(run: Run) -> list[Block]:
-    """The newest samples of each worker; replicas with the same samples share a picture. Of a classifier, real ones."""
+    """Each worker's latest samples, with identical grids shown once; for a classifier, real samples."""
     if run.pictures and _has_only_reals(run):
         return [Heading("Training data"), Grid([Shown(run.pictures[0], "reals", "Real samples")], "pictures")]
     same: dict[bytes, list[int]] = {}
@@ -95,7 +95,7 @@ def of_workers(run: Run) -> list[Block]:
 
 
 def nearest(run: Run) -> list[Block]:
-    """The samples that are nearest to training pictures, above these pictures, so that a person sees copies."""
+    """The samples closest to training images, above those images, so that copies are visible."""
     if not run.nearest:
         return []
     shown = [

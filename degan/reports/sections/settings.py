@@ -30,7 +30,7 @@ def section(run: Run) -> list[Block]:
 
 
 def _of_hosts(run: Run) -> Iterator[tuple[str, str]]:
-    """The workers' own records: one row where all have the same value, else one for each worker."""
+    """The workers' environments: one row if all have the same value, otherwise one for each worker."""
     for key in dict.fromkeys(key for record in run.hosts.values() for key in record):
         values = {worker: _text(record[key]) for worker, record in run.hosts.items() if key in record}
         if len(set(values.values())) == 1 and len(values) == len(run.hosts):
@@ -40,7 +40,7 @@ def _of_hosts(run: Run) -> Iterator[tuple[str, str]]:
 
 
 def _text(value: object) -> str:
-    """A value of JSON for a person: a command as a shell takes it, a map as `key value, key value`."""
+    """Format a JSON value: a list as a shell command, and a map as `key value, key value`."""
     if isinstance(value, list):
         return shlex.join(map(str, value))
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""How a run goes: its line of state with its symptoms at the top of the page, and the launcher's log at the end."""
+"""The status line and symptoms at the top of a run's page, and the launcher's log at the end."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from degan.storage.runs.folder import Run
 
 
 def line(run: Run) -> list[Block]:
-    """The line of state, for each symptom what to change, and in which rounds each site took part."""
+    """The status line, advice for each symptom, and each site's attendance."""
     sentences = [symptom.sentence for symptom in symptoms.of_run(run, run.experiment)]
     status = status_of(run, state.of_run(run))
     if number := len(list(faults.of_the_workers(run))):

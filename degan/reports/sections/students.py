@@ -1,4 +1,4 @@
-"""The students of a one-shot run beside their teachers: accuracies, epochs, fresh pictures, confusion."""
+"""The students of a one-shot run beside their teachers: accuracy, time, learning curves and confusion."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from degan.reports.text import percent, seconds, whole_or_short
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number
 
-# The stages after the exchange, by the lines of a student's record that have their seconds.
+# The stages after the exchange, each with the key of its timed lines in a student's record.
 STAGES = {"synthesising images": "batches", "learning from them": "epochs"}
 
 
 def section(run: Run) -> list[Block]:
-    """The comparison, its times and curves, and the confusion of the first student."""
+    """The comparison, its times and curves, and the first student's confusion matrix."""
     accuracies = [
         {str(row.get("who")): number(row.get("accuracy")) for row in _lines(record, "rows")}
         for record in run.students.values()
@@ -52,7 +52,7 @@ def _lines(record: Mapping[str, object], key: str) -> list[dict[str, object]]:
 
 
 def _seconds(run: Run) -> dict[tuple[int, int], float]:
-    """By stage and student: its own training, its pictures, and their epochs."""
+    """The time by stage and student: local training, image synthesis and distillation."""
     times = {}
     for student, (worker, record) in enumerate(run.students.items()):
         trained_s = run.workers[worker].last("time_s") if worker in run.workers else None
@@ -63,7 +63,7 @@ def _seconds(run: Run) -> dict[tuple[int, int], float]:
 
 
 def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
-    """A value of each student over the numbers of its lines."""
+    """One value of each student's record, plotted against the line number."""
     short = Labels.of(run.experiment).short
     curves = [
         (worker, short(worker), [(at, number(line.get(key))) for at, line in enumerate(_lines(record, lines), start=1)])
@@ -74,7 +74,7 @@ def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
 
 
 def _confusion(run: Run) -> Table | None:
-    """The test samples of each class by the class that the first student gives them."""
+    """The confusion matrix of the first student."""
     worker, record = next(iter(run.students.items()))
     name = Labels.of(run.experiment).name(worker)
     aside = f"Confusion matrix of the student of {name}: rows are true classes, columns predicted ones."

@@ -1,4 +1,4 @@
-"""What each worker has gained by training together: one sentence and one small table; below, each class."""
+"""Each worker's gain from training together: a summary, a table, and the results by class."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.reports.verdict_text import TONES, Verdicts
 from degan.storage.runs.folder import Run
 from degan.storage.runs.verdict import Comparison
 
-# Workers whose rows are on the first screen.
+# The number of workers on the first screen.
 SHOWN = 4
 
 
@@ -44,7 +44,7 @@ def advice(run: Run) -> list[Block]:
 
 
 def summary(run: Run) -> list[Block]:
-    """The sentence and the table; the sentence alone where it says why there is no verdict."""
+    """The summary and the table; only the summary if there is no verdict."""
     if not run.verdicts:
         return []
     verdicts = _by_name(run)
@@ -95,7 +95,7 @@ def across_sites(run: Run) -> list[Block]:
 
 
 def by_class(run: Run) -> list[Block]:
-    """Both accuracies of each class. They have no intervals, so they stay folded."""
+    """The accuracy of each class, alone and together. These have no intervals, so they are collapsed."""
     names: list[str] = []
     values: list[list[float | None]] = []
     classes: list[str] = []

@@ -1,6 +1,6 @@
-"""The one table of workers: the steps, measures, bytes and speed of each; or the host that has its records.
+"""The table of workers: each one's steps, metrics, bytes and speed, or the host that has its records.
 
-A column in which no worker has a value is left out.
+Empty columns are omitted.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from degan.storage.runs import facts, metrics, records
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Worker
 
-# A title, and the cell of a worker.
+# A title, and a function that returns a worker's cell.
 Column: TypeAlias = tuple[str, Callable[[Worker], Cell | str]]
 
 # Counters of the statistics that have a column where they are not zero.
@@ -29,7 +29,7 @@ COUNTERS = {
 
 
 def section(run: Run) -> list[Block]:
-    """The table, and the meaning of its measures."""
+    """The table, and notes on its metrics."""
     labels = Labels.of(run.experiment)
     heading = Heading(f"{labels.worker.capitalize()}s")
     if not run.workers:
@@ -94,7 +94,7 @@ def _of_metric(run: Run, name: str) -> Iterator[Column]:
     """The newest value; of the run's principal metric also the first, the best and the floor."""
     kind, is_principal = metrics.kind_of(name), name == facts.principal(run)
     classes = facts.newest(run, metrics.CLASSES) if kind.unit == "classes" else None
-    # Two metrics with one word differ in their samples.
+    # Metrics with the same display name differ in their number of samples.
     is_alone = sum(word(other) == kind.word for other in facts.measured(run)) == 1
     title = kind.word if is_alone else pretty(name)
 
@@ -118,7 +118,7 @@ def _of_metric(run: Run, name: str) -> Iterator[Column]:
 
 
 def _notes(run: Run, names: list[str]) -> Iterator[str]:
-    """What the metrics mean, and how far they hold."""
+    """What the metrics mean, and their caveats."""
     for kind in dict.fromkeys(map(metrics.kind_of, names)):
         yield from filter(None, (kind.note, kind.caution))
     if any(facts.floor(run, name) is not None for name in names):

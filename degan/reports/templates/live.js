@@ -1,11 +1,11 @@
 "use strict";
-// Puts the parts of the page that have changed in the place of the old ones, and sorts and filters the runs.
+// Replaces the changed parts of the page, and sorts and filters the list of runs.
 
 const pulse = document.getElementById("pulse");
 const table = document.querySelector("table.runs");
-// By the id of a part: its newest HTML, while a person has one of its pictures open.
+// The pending HTML of each part, by id, while one of its images is enlarged.
 const waiting = new Map();
-// By the title of a fold: whether a person has opened or shut it.
+// Whether the user has expanded or collapsed a section, by its title.
 const folds = new Map();
 
 function put(id, html) {
@@ -13,7 +13,7 @@ function put(id, html) {
   if (!html && place.matches("tr")) return place.remove();
   if (place.querySelector(":target")) return waiting.set(id, html);
 
-  // What a person has chosen stays: the focus, the ticks, and a frame that is not the newest.
+  // Keep the user's state: the focus, ticked boxes, and a selected frame other than the latest.
   const focused = document.activeElement.id;
   const ticked = [...place.querySelectorAll("[type=checkbox]:checked")].map((one) => one.id);
   const frame = place.querySelector(".film input:checked:not(:last-of-type)")?.ariaLabel;
