@@ -18,7 +18,7 @@ from degan.storage.runs.folder import Run
 from degan.storage.runs.state import State
 
 # Relative tolerance within which two values count as equal. A sampled distance is noisier than an accuracy.
-ALIKE_DISTANCES, ALIKE = 0.05, 0.01
+DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 # A run is still improving if its best value falls into this last fraction of its steps.
 RECENT = 0.25
 
@@ -85,7 +85,7 @@ def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None, un
         return IMPROVING
 
     best = best_of(name, finite)
-    margin = abs(best.value) * (ALIKE_DISTANCES if metrics.is_distance(name) else ALIKE)
+    margin = abs(best.value) * (DISTANCE_TOLERANCE if metrics.is_distance(name) else TOLERANCE)
     good = [point for point in finite if abs(point.value - best.value) <= margin]
     if good[-1] is not last:
         return Assessment(f"best at {unit} {count(best.step)}, worse since", "doubt")

@@ -125,7 +125,7 @@ class Legend:
 
 
 @dataclass(frozen=True)
-class Shown:
+class CaptionedImage:
     """An image with its caption. `anchor` is unique in the page; linking to it enlarges the image."""
 
     picture: Picture
@@ -135,15 +135,15 @@ class Shown:
 
 
 @dataclass(frozen=True)
-class Film:
+class SampleSlider:
     """Generated samples by step with a slider, which starts at the latest; real samples are shown beside them.
 
     Attributes:
         empty: the text to show if there are no frames.
     """
 
-    frames: Sequence[Shown]
-    reals: Shown | None
+    frames: Sequence[CaptionedImage]
+    reals: CaptionedImage | None
     aside: str
     empty: str = "No samples yet."
 
@@ -189,5 +189,18 @@ class Fold:
 
 # None stands for a block that this run does not have, and is skipped.
 Block: TypeAlias = (
-    str | Heading | Alert | Code | Files | Table | Figure | Legend | Shown | Film | Status | Grid | Fold | None
+    str
+    | Heading
+    | Alert
+    | Code
+    | Files
+    | Table
+    | Figure
+    | Legend
+    | CaptionedImage
+    | SampleSlider
+    | Status
+    | Grid
+    | Fold
+    | None
 )

@@ -14,7 +14,7 @@ from degan.storage.runs import attacks
 
 
 @dataclass(frozen=True)
-class Attacked:
+class AttackedRun:
     """A run that was attacked.
 
     Attributes:
@@ -33,14 +33,14 @@ class Attacked:
     linked: float | None
 
 
-def attacked(groups: Sequence[Group]) -> list[Attacked]:
+def attacked(groups: Sequence[Group]) -> list[AttackedRun]:
     """The attacked runs, ordered by group."""
     rows = []
     for group in groups:
         for entry in group.entries:
             if success := attacks.success(entry.run.attacks):
                 linked = attacks.success(entry.run.attacks, "linkability", "top_1")
-                row = Attacked(
+                row = AttackedRun(
                     run=entry.label,
                     setting=group.label,
                     metric=entry.metric,
@@ -54,7 +54,7 @@ def attacked(groups: Sequence[Group]) -> list[Attacked]:
     return rows
 
 
-def attacks_table(rows: Sequence[Attacked]) -> tuple[list[str], list[list[str]]]:
+def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str]]]:
     """The head and the rows."""
     metric = " or ".join({pretty(row.metric): None for row in rows if row.metric}) or "metric"
     return ["run", "setting", metric, "attack AUC", "95% interval", "senders found"], [
@@ -70,7 +70,7 @@ def attacks_table(rows: Sequence[Attacked]) -> tuple[list[str], list[list[str]]]
     ]
 
 
-def attacks_figure(rows: Sequence[Attacked], styles: Mapping[str, int]) -> Figure | None:
+def attacks_figure(rows: Sequence[AttackedRun], styles: Mapping[str, int]) -> Figure | None:
     """A point for each run; None where no attacked run has a metric.
 
     Args:

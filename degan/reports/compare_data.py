@@ -21,11 +21,11 @@ from degan.storage.runs.folder import Run, check_is_one, read_run
 
 REPEATS = ("name", "seed")
 # The datasets whose name does not identify their content.
-BROUGHT = ("folder", "own", "femnist", "movielens")
+USER_DATASETS = ("folder", "own", "femnist", "movielens")
 
 
 @dataclass(frozen=True)
-class Entry:
+class ComparedRun:
     """One run of a comparison.
 
     `curves` are keyed by metric. `metric` is the one in the run's row, chosen so that most runs have it.
@@ -68,7 +68,7 @@ class Entry:
         """The dataset: `mnist`, `folder 87ff0c9e`. Only runs on the same data are comparable."""
         block = self.run.plain.get("data")
         name = str(self.settings.get("data.name", "unknown data"))
-        if name not in BROUGHT or not isinstance(block, dict):
+        if name not in USER_DATASETS or not isinstance(block, dict):
             return name
         return f"{name} {'+'.join(digest[:8] for digest in self.run.digests) or block.get('root') or ''}".strip()
 
@@ -78,8 +78,8 @@ class Entry:
         block = {key.rpartition(".")[2]: value for key, value in self.settings.items() if key.startswith("data.split.")}
         kind = str(block.pop("kind", ""))
         # The characteristic number of the split; the other settings only bound the split.
-        told = [block[key] for key in ("alpha", "per_worker", "even", "magic_num") if block.get(key) is not None]
-        return " ".join([kind, *map(str, told)]).strip()
+        texts = [block[key] for key in ("alpha", "per_worker", "even", "magic_num") if block.get(key) is not None]
+        return " ".join([kind, *map(str, texts)]).strip()
 
 
 @dataclass(frozen=True)
@@ -91,20 +91,20 @@ class Group:
     """
 
     label: str
-    entries: list[Entry]
+    entries: list[ComparedRun]
 
     @property
-    def counted(self) -> list[Entry]:
+    def counted(self) -> list[ComparedRun]:
         whole = [entry for entry in self.entries if facts.is_whole(entry.run)] or self.entries
         return [entry for entry in whole if not entry.run.absent] or whole
 
-    def spread(self, of: Callable[[Entry], float | None]) -> tuple[float, float, float] | None:
+    def spread(self, of: Callable[[ComparedRun], float | None]) -> tuple[float, float, float] | None:
         """The median, minimum and maximum of a value over the counted runs that have it."""
         values = [value for entry in self.counted if (value := of(entry)) is not None]
         return (median(values), min(values), max(values)) if values else None
 
 
-def read(folders: Sequence[Path]) -> list[Entry]:
+def read(folders: Sequence[Path]) -> list[ComparedRun]:
     """Read run folders without their images, in order; a repeated folder is read once.
 
     Raises:
@@ -120,7 +120,7 @@ def read(folders: Sequence[Path]) -> list[Entry]:
     # The metric that most runs have, so that as many rows as possible can be compared.
     votes = Counter(name for of_run in names for name in of_run)
     return [
-        Entry(
+        ComparedRun(
             run,
             label,
             run.shared_settings | _data(run),
@@ -150,27 +150,27 @@ def labels(folders: Sequence[Path]) -> list[str]:
     return named
 
 
-def by_data(entries: Sequence[Entry]) -> dict[str, list[Entry]]:
+def by_data(entries: Sequence[ComparedRun]) -> dict[str, list[ComparedRun]]:
     """The runs by dataset, in order of first appearance."""
-    sets: dict[str, list[Entry]] = {}
+    sets: dict[str, list[ComparedRun]] = {}
     for entry in entries:
         sets.setdefault(entry.data, []).append(entry)
     return sets
 
 
-def groups(entries: Sequence[Entry]) -> list[Group]:
+def groups(entries: Sequence[ComparedRun]) -> list[Group]:
     """The runs grouped by their settings, in order of first appearance."""
-    by_settings: dict[str, list[Entry]] = {}
+    by_settings: dict[str, list[ComparedRun]] = {}
     for at, entry in enumerate(entries):
         same = {key: value for key, value in entry.settings.items() if key not in REPEATS}
         # A run with unreadable settings is never grouped with another.
         key = json.dumps([same, entry.data], sort_keys=True, default=str) if same else f"unread {at}"
         by_settings.setdefault(key, []).append(entry)
-    named = _described([repeats[0] for repeats in by_settings.values()])
+    named = _descriptions([repeats[0] for repeats in by_settings.values()])
     return [Group(name, repeats) for name, repeats in zip(named, by_settings.values(), strict=True)]
 
 
-def differences(entries: Sequence[Entry]) -> dict[str, list[Any]]:
+def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
     """The settings in which the runs differ, with each run's value; None where its mode has no such setting."""
     known = [entry for entry in entries if entry.settings]
     keys = {key: None for entry in known for key in entry.settings if key not in REPEATS}
@@ -182,7 +182,7 @@ def differences(entries: Sequence[Entry]) -> dict[str, list[Any]]:
     }
 
 
-def _described(entries: Sequence[Entry], most: int = 6) -> list[str]:
+def _descriptions(entries: Sequence[ComparedRun], most: int = 6) -> list[str]:
     """Each setting in a few words: `federated, sampling balanced, weighting kl`.
 
     A description has the mode and the settings of the mode that differ between its runs. Other settings are added only
@@ -199,12 +199,12 @@ def _described(entries: Sequence[Entry], most: int = 6) -> list[str]:
                 if key.startswith("mode.") == of_mode:
                     for at in group:
                         words[at] += _word(key, entries[at].settings.get(key))
-    told = [", ".join([*each[:most], *(["…"] if len(each) > most else [])]) for each in words]
+    texts = [", ".join([*each[:most], *(["…"] if len(each) > most else [])]) for each in words]
     # An empty description, or one that is still not unique, gets the run's name.
-    times = Counter(told)
+    times = Counter(texts)
     return [
         text if text and times[text] == 1 else ": ".join(filter(None, (text, entry.label)))
-        for text, entry in zip(told, entries, strict=True)
+        for text, entry in zip(texts, entries, strict=True)
     ]
 
 

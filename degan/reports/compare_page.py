@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from degan.reports import compare_data, svg, text
-from degan.reports.blocks import Block, Cell, Figure, Grid, Heading, Legend, Row, Shown, Table
+from degan.reports.blocks import Block, CaptionedImage, Cell, Figure, Grid, Heading, Legend, Row, Table
 from degan.reports.compare_attacks import attacked, attacks_figure, attacks_table
-from degan.reports.compare_data import Entry, Group, by_data
+from degan.reports.compare_data import ComparedRun, Group, by_data
 from degan.reports.compare_tables import groups_table, has_repeats, runs_table, settings_table
 from degan.reports.figures import is_wide
 from degan.reports.page import page_of, write_page
@@ -26,9 +26,9 @@ from degan.storage.runs.folder import REALS
 from degan.storage.runs.images import Picture
 
 # For each dataset: the maximum number of curves (one per line style), and of sample grids.
-MOST_CURVES, MOST_PICTURES = svg.COLOURS * svg.DASHES, 11
+MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11
 # Keeps the page small enough to share.
-MOST_PICTURE_BYTES = 6_000_000
+MAX_IMAGE_BYTES = 6_000_000
 # Above this ratio of most to fewest bytes the axis is logarithmic; otherwise small runs would collapse at its edge.
 LOG_FROM = 20
 
@@ -50,7 +50,7 @@ def write_comparison(runs: Sequence[Path], page: Path) -> None:
     write_page(page, compare_page(entries, compare_data.groups(entries)))
 
 
-def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
+def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     sets = by_data(entries)
     blocks: list[Block] = [
         (
@@ -66,11 +66,11 @@ def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
     styles: dict[str, int] = {}
     for number, (name, runs) in enumerate(sets.items()):
         best = _best_first(runs)
-        drawn = runs if len(runs) <= MOST_CURVES else best[:MOST_CURVES]
+        drawn = runs if len(runs) <= MAX_CURVES else best[:MAX_CURVES]
         styles |= _styles(groups, drawn)
         blocks += [
             Heading(f"On {name}"),
-            *_samples(best, f"set-{number}", MOST_PICTURE_BYTES // len(sets)),
+            *_samples(best, f"set-{number}", MAX_IMAGE_BYTES // len(sets)),
             f"The curves show the {len(drawn)} best of {many(len(runs), 'run')}." if len(drawn) < len(runs) else None,
             *_curves(drawn, styles),
             *_attacks(groups, runs, styles),
@@ -80,18 +80,19 @@ def compare_page(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
     return page_of("Runs compared", subtitle, "degan compare", blocks)
 
 
-def _best_first(entries: Sequence[Entry]) -> list[Entry]:
+def _best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
     """Sort by the latest value. Runs with the most common metric come first."""
     votes = Counter(entry.metric for entry in entries if entry.metric)
 
-    def rank(entry: Entry) -> tuple[int, str, float]:
-        name, last = entry.metric or "", entry.last or 0.0
+    def rank(entry: ComparedRun) -> tuple[int, str, float]:
+        name = entry.metric or ""
+        last = entry.last or 0.0
         return -votes[name], name, last if metrics.is_lower_better(name) else -last
 
     return sorted(entries, key=rank)
 
 
-def _styles(groups: Sequence[Group], drawn: Sequence[Entry]) -> dict[str, int]:
+def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, int]:
     """The line style of each drawn run, by its label: repeats of a setting differ in the dashes alone."""
     labels = {entry.label for entry in drawn}
     repeats = [[entry.label for entry in group.entries if entry.label in labels] for group in groups]
@@ -103,27 +104,27 @@ def _styles(groups: Sequence[Group], drawn: Sequence[Entry]) -> dict[str, int]:
     return styles
 
 
-def _samples(best_first: Sequence[Entry], anchor: str, room_bytes: int) -> Iterator[Block]:
+def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) -> Iterator[Block]:
     """Real samples, and the newest samples of as many of the best runs as fit."""
     paths = [(entry, path) for entry in best_first if (path := images.newest_samples(entry.run.folder))]
-    fitting: list[Shown] = []
-    for entry, path in paths[:MOST_PICTURES]:
+    fitting: list[CaptionedImage] = []
+    for entry, path in paths[:MAX_IMAGES]:
         picture = Picture(path.stem, images.whole_png(path))
-        if 0 < len(picture.data) <= room_bytes:
-            room_bytes -= len(picture.data)
+        if 0 < len(picture.data) <= budget_bytes:
+            budget_bytes -= len(picture.data)
             step = "" if picture.step is None else f"step {count(picture.step)}"
             value = f"{word(entry.metric)} {or_dash(entry.last, finite)}" if entry.metric else ""
-            fitting.append(Shown(picture, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
+            fitting.append(CaptionedImage(picture, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
     if fitting:
         public = [entry.run.folder for entry, _ in paths if not has_private_reals(entry.run)]
         reals = next(filter(None, (images.whole_png(folder / REALS) for folder in public)), b"")
-        shown = Shown(Picture("reals", reals), f"{anchor}-reals", "Real samples")
-        yield Grid([shown if 0 < len(reals) <= room_bytes else None, *fitting], "pictures")
+        shown = CaptionedImage(Picture("reals", reals), f"{anchor}-reals", "Real samples")
+        yield Grid([shown if 0 < len(reals) <= budget_bytes else None, *fitting], "pictures")
     if len(fitting) < len(paths):
         yield f"These are the samples of the {len(fitting)} best of {len(paths)} runs; each run's report has its own."
 
 
-def _curves(entries: Sequence[Entry], styles: Mapping[str, int]) -> Iterator[Block]:
+def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     names = metrics.shown({name for entry in entries for name in entry.curves})
     if not names:
         yield "No run has measured a distance or an accuracy yet."
@@ -138,7 +139,7 @@ def _curves(entries: Sequence[Entry], styles: Mapping[str, int]) -> Iterator[Blo
         yield "Values of different metrics, sample counts or networks are not comparable."
 
 
-def _of_metric(name: str, entries: Sequence[Entry], styles: Mapping[str, int]) -> Iterator[Block]:
+def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     """The four figures of one metric, and remarks."""
     yield Heading(pretty(name), level=3)
     values = [point.value for entry in entries for point in entry.curves[name]]
@@ -184,7 +185,7 @@ def _line(points: Sequence[Point], axis: Axis) -> list[svg.Point]:
     return [(x, value if math.isfinite(value) else None) for x, value in placed]
 
 
-def _axes(entries: Sequence[Entry], name: str) -> list[Axis]:
+def _axes(entries: Sequence[ComparedRun], name: str) -> list[Axis]:
     unit, divisor = text.time_unit(max(point.seconds or 0.0 for entry in entries for point in entry.curves[name]))
     sent = [size for entry in entries if (size := entry.curves[name][-1].sent_bytes)]
     log = bool(sent) and max(sent) > LOG_FROM * min(sent)
@@ -202,14 +203,14 @@ def _axes(entries: Sequence[Entry], name: str) -> list[Axis]:
     ]
 
 
-def _without_bytes(entries: Sequence[Entry], name: str, log_x: bool) -> str:
+def _without_bytes(entries: Sequence[ComparedRun], name: str, log_x: bool) -> str:
     """A note that names the runs which sent nothing, and so have no curve in the chart over bytes."""
     silent = [entry.label for entry in entries if not any(point.sent_bytes for point in entry.curves[name])]
     where = "not in this chart" if log_x else "at the left edge"
     return f"Nothing was sent, so {where}: {', '.join(silent)}." if silent else ""
 
 
-def _attacks(groups: Sequence[Group], entries: Sequence[Entry], styles: Mapping[str, int]) -> Iterator[Block]:
+def _attacks(groups: Sequence[Group], entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     labels = {entry.label for entry in entries}
     rows = [row for row in attacked(groups) if row.run in labels]
     if not rows:
@@ -225,7 +226,7 @@ def _attacks(groups: Sequence[Group], entries: Sequence[Entry], styles: Mapping[
     yield Grid([attacks_figure([row for row in rows if row.run in styles], styles)], "wide")
 
 
-def _runs(entries: Sequence[Entry], styles: Mapping[str, int]) -> Iterator[Block]:
+def _runs(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     head, cells = runs_table(entries)
     rows: list[Row] = [[Cell(label, line=styles.get(label)), *rest] for label, *rest in cells]
     yield Heading("Runs")
@@ -248,7 +249,7 @@ def _groups(groups: Sequence[Group]) -> Iterator[Block]:
     )
 
 
-def _settings(entries: Sequence[Entry]) -> Iterator[Block]:
+def _settings(entries: Sequence[ComparedRun]) -> Iterator[Block]:
     (head, rows), alone = settings_table(entries)
     yield Heading("Settings that differ")
     if not rows:

@@ -8,14 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 
 from degan.reports.compare_attacks import attacked, attacks_table
-from degan.reports.compare_data import Entry, Group, by_data, differences
+from degan.reports.compare_data import ComparedRun, Group, by_data, differences
 from degan.reports.text import DASH, count, finite, many, octets, or_dash, seconds, short, word
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import Point
 
-Table = tuple[list[str], list[list[str]]]  # titles, rows of cells
+TextTable = tuple[list[str], list[list[str]]]  # titles, rows of cells
 # The values summarised for each group, in the table and in JSON. Totals over only some workers are omitted.
-SPREADS: dict[str, Callable[[Entry], float | None]] = {
+SPREADS: dict[str, Callable[[ComparedRun], float | None]] = {
     "last": lambda entry: entry.last,
     "coverage": lambda entry: facts.lowest_coverage(entry.run),
     "sent_bytes": lambda entry: None if entry.run.absent else facts.total(entry.run, "sent_bytes"),
@@ -23,56 +23,60 @@ SPREADS: dict[str, Callable[[Entry], float | None]] = {
 }
 
 
-def _steps(entry: Entry) -> str:
+def _steps(entry: ComparedRun) -> str:
     steps = facts.steps(entry.run)
     if steps is None or facts.is_whole(entry.run):
         return or_dash(steps, count)
     return f"{steps:,} of {entry.run.planned_steps:,}"
 
 
-def _coverage(entry: Entry) -> str:
-    lowest, classes = facts.lowest_coverage(entry.run), facts.newest(entry.run, metrics.CLASSES)
+def _coverage(entry: ComparedRun) -> str:
+    lowest = facts.lowest_coverage(entry.run)
+    classes = facts.newest(entry.run, metrics.CLASSES)
     of_them = f" of {short(classes)}" if classes is not None and lowest is not None else ""
     return or_dash(lowest) + of_them
 
 
-def _sum(of: Callable[[Entry], float | None], text: Callable[[float], str]) -> Callable[[Entry], str]:
+def _sum(of: Callable[[ComparedRun], float | None], text: Callable[[float], str]) -> Callable[[ComparedRun], str]:
     """Format a total. If the folder lacks some workers' records, say how many it covers: `1 MB (1 of 2)`."""
 
-    def show(entry: Entry) -> str:
-        value, run = of(entry), entry.run
+    def show(entry: ComparedRun) -> str:
+        value = of(entry)
+        run = entry.run
         return or_dash(value, text) + (f" ({run.seen} of {run.size})" if run.absent and value is not None else "")
 
     return show
 
 
-def _mishaps(entry: Entry) -> str:
-    dead, restarts, dropped = len(facts.behind(entry.run)), facts.restarts(entry.run), _dropped(entry)
-    told = [f"{dead} died"] if dead else []
-    told += [many(restarts, "restart")] if restarts else []
-    told += [f"{dropped:,} dropped"] if dropped else []
-    return ", ".join(told) or "none"
+def _faults(entry: ComparedRun) -> str:
+    dead = len(facts.behind(entry.run))
+    restarts = facts.restarts(entry.run)
+    dropped = _dropped(entry)
+    parts = [f"{dead} died"] if dead else []
+    parts += [many(restarts, "restart")] if restarts else []
+    parts += [f"{dropped:,} dropped"] if dropped else []
+    return ", ".join(parts) or "none"
 
 
-def _dropped(entry: Entry) -> int:
+def _dropped(entry: ComparedRun) -> int:
     return sum(facts.dropped(worker) for worker in entry.run.workers.values())
 
 
-def _remark(entry: Entry) -> str:
+def _remark(entry: ComparedRun) -> str:
     """The remark about the row's metric: a distance from few test samples means little."""
     doubt = facts.doubt(entry.run, entry.metric or "")
     return f"{word(entry.metric or '')} {doubt}" if doubt else DASH
 
 
-def _on_real_data(entry: Entry) -> str:
+def _on_real_data(entry: ComparedRun) -> str:
     """The reference of the utility, as a range over the workers."""
     return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
-def _of_kind(kind: metrics.Kind) -> list[tuple[str, Callable[[Entry], str]]]:
+def _of_kind(kind: metrics.Kind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
     """The columns for the runs whose metric is of this kind."""
 
-    def column(title: str, of: Callable[[Entry], float | None]) -> tuple[str, Callable[[Entry], str]]:
+    def column(title: str, of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
         return title, lambda entry: or_dash(of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite)
 
     name = kind.word
@@ -84,7 +88,7 @@ def _of_kind(kind: metrics.Kind) -> list[tuple[str, Callable[[Entry], str]]]:
 
 
 # The title of a column, and its text for a row; a column without any value is left out.
-COLUMNS: tuple[tuple[str, Callable[[Entry], str]], ...] = (
+COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("run", lambda entry: entry.label),
     ("mode", lambda entry: entry.run.mode or DASH),
     ("data", lambda entry: entry.data),
@@ -102,12 +106,12 @@ COLUMNS: tuple[tuple[str, Callable[[Entry], str]], ...] = (
     ("time", lambda entry: or_dash(facts.seconds(entry.run), seconds)),
     ("void rounds", lambda entry: or_dash(facts.void_rounds(entry.run), count)),
     ("late", lambda entry: or_dash(facts.total(entry.run, "late"), count)),
-    ("deaths, drops", _mishaps),
+    ("deaths, drops", _faults),
     ("remark", _remark),
 )
 
 
-def runs_table(entries: Sequence[Entry]) -> Table:
+def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
     """One row for each run; the data set is named where the runs differ in it."""
     custom = {
         metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
@@ -125,7 +129,7 @@ def runs_table(entries: Sequence[Entry]) -> Table:
     return shown, [list(row) for row in zip(*(cells[title] for title in shown), strict=True)]
 
 
-def groups_table(groups: Sequence[Group]) -> Table:
+def groups_table(groups: Sequence[Group]) -> TextTable:
     """One row for each setting: the median over its seeds, and the range from the lowest to the highest."""
     words = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
     titles = ["setting", "runs", f"{' or '.join(words) or 'metric'} last", "coverage", "sent by all", "images/s"]
@@ -137,7 +141,8 @@ def groups_table(groups: Sequence[Group]) -> Table:
     }
     rows = []
     for group in groups:
-        whole, all_of_them = len(group.counted), len(group.entries)
+        whole = len(group.counted)
+        all_of_them = len(group.entries)
         runs = str(all_of_them) if whole == all_of_them else f"{whole} of {all_of_them}"
         rows.append([group.label, runs, *(_spread(group.spread(SPREADS[what]), text) for what, text in texts.items())])
     return titles, rows
@@ -155,7 +160,7 @@ def has_repeats(groups: Sequence[Group]) -> bool:
     return any(len(group.entries) > 1 for group in groups)
 
 
-def settings_table(entries: Sequence[Entry]) -> tuple[Table, dict[str, list[tuple[str, str]]]]:
+def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:
     """The settings in which the runs differ (a column for each run), and by mode the settings that only one mode has.
 
     A setting that only one mode has, and that is equal in its runs, is no difference between two runs. Such a setting
@@ -179,7 +184,7 @@ def _setting(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, default=str)
 
 
-def as_markdown(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
+def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     """The groups, then the runs, then utility against attack where runs were attacked; for a README."""
     tables = [groups_table(groups), runs_table(entries)]
     if found := attacked(groups):
@@ -198,7 +203,7 @@ def _plain(cell: str) -> str:
     return cell.replace("&", "&amp;").replace("<", "&lt;")
 
 
-def as_json(entries: Sequence[Entry], groups: Sequence[Group]) -> str:
+def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     """The whole comparison with its curves; null means an unknown value, or one that is not finite."""
     comparison = {
         "runs": [_run(entry) for entry in entries],
@@ -221,8 +226,9 @@ def _group(group: Group) -> dict[str, object]:
     return row
 
 
-def _run(entry: Entry) -> dict[str, object]:
-    run, family = entry.run, metrics.plain(metrics.parse(entry.metric or "fid").family)
+def _run(entry: ComparedRun) -> dict[str, object]:
+    run = entry.run
+    family = metrics.plain(metrics.parse(entry.metric or "fid").family)
     row = {
         "run": entry.label,
         "folder": str(run.folder),

@@ -22,7 +22,7 @@ Series: TypeAlias = Mapping[int, Sequence[Sample]]
 # With more workers, a chart shows their median and the band from minimum to maximum.
 CURVES_UP_TO = 12
 # Curves coincide if they never differ by more than this fraction of the axis.
-ALIKE = 0.015
+COINCIDENCE = 0.015
 NUMBERED = Labels()
 
 
@@ -66,7 +66,7 @@ def figure(
     remarks = [f"{many(missing, 'value')} not finite or missing, left out."] if missing else []
 
     spread: list[Spread] = []
-    if names is None and (len(series) > CURVES_UP_TO or is_alike(series)):
+    if names is None and (len(series) > CURVES_UP_TO or coincide(series)):
         remarks += ["Line: median; band: lowest to highest."] if len(series) > CURVES_UP_TO else []
         names = {0: f"{len(series)} {labels.worker}s"}
         medians, spread = band(series)
@@ -120,7 +120,7 @@ class Spread(NamedTuple):
     high: float
 
 
-def is_alike(series: Series) -> bool:
+def coincide(series: Series) -> bool:
     """Whether several workers' curves coincide, as those of replicas do."""
     at: dict[int, list[float]] = {}
     for samples in series.values():
@@ -131,7 +131,7 @@ def is_alike(series: Series) -> bool:
     if len(series) < 2 or len(shared) < max(2, len(at) / 2):
         return False
     every = [value for values in at.values() for value in values]
-    return max(max(values) - min(values) for values in shared) <= ALIKE * (max(every) - min(every))
+    return max(max(values) - min(values) for values in shared) <= COINCIDENCE * (max(every) - min(every))
 
 
 def band(series: Series) -> tuple[list[Sample], list[Spread]]:
@@ -140,7 +140,8 @@ def band(series: Series) -> tuple[list[Sample], list[Spread]]:
     for curve in series.values():
         for sample in curve:
             noted.setdefault(sample.step, []).append(sample)
-    medians, spread = [], []
+    medians = []
+    spread = []
     for step, samples in sorted(noted.items()):
         # A step that only a few workers have reached would make the median jump.
         if 2 * len(samples) <= len(series):

@@ -16,7 +16,7 @@ from degan.reports.text import DASH, short
 # With more than NUMBERED_UP_TO columns, cells have no room for a number, and only NAMES_SHOWN titles are shown.
 NUMBERED_UP_TO, NAMES_SHOWN = 16, 4
 # Beyond this many rows or columns, adjacent ones are merged.
-MOST = 100
+MAX_SIZE = 100
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Matrix:
         """Render the matrix; None if it has no values."""
         if not self.values:
             return None
-        if len(self.rows) > MOST or len(self.columns) > MOST:
+        if len(self.rows) > MAX_SIZE or len(self.columns) > MAX_SIZE:
             return self._merged().table(title, f"{aside} Neighbours share a field.".strip())
 
         darkest = self.darkest or max(filter(math.isfinite, self.values.values()), default=0.0) or 1.0
@@ -63,7 +63,8 @@ class Matrix:
         return len(self.columns) <= NUMBERED_UP_TO
 
     def _cell(self, row: int, column: int, darkest: float) -> Cell:
-        value, tip = self.values.get((row, column)), self.tips.get((row, column), "")
+        value = self.values.get((row, column))
+        tip = self.tips.get((row, column), "")
         if value is None:
             return Cell(DASH if self._is_numbered else "", tip=tip)
         share = min(1.0, max(0.0, value / darkest))
@@ -71,7 +72,7 @@ class Matrix:
         return Cell(self.text(value) if self._is_numbered else "", share=share, tip=tip)
 
     def _merged(self) -> Matrix:
-        down, across = math.ceil(len(self.rows) / MOST), math.ceil(len(self.columns) / MOST)
+        down, across = math.ceil(len(self.rows) / MAX_SIZE), math.ceil(len(self.columns) / MAX_SIZE)
         fields: dict[tuple[int, int], list[float]] = {}
         for (row, column), value in self.values.items():
             fields.setdefault((row // down, column // across), []).append(value)

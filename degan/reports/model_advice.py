@@ -19,7 +19,7 @@ CANDIDATES = {
 }
 
 
-class Use(NamedTuple):
+class AdviceRow(NamedTuple):
     """A row of the table; `is_same` says that the model is the lone one, so that there is no difference to test."""
 
     title: str
@@ -32,17 +32,19 @@ class Use(NamedTuple):
         return [verdict_text.value(self.comparison, one) for one in (self.comparison.alone, self.comparison.together)]
 
 
-def uses(verdicts: Verdicts) -> Iterator[Use]:
+def uses(verdicts: Verdicts) -> Iterator[AdviceRow]:
     """For each worker with a personal model: that model on its own data, and the joint model on unseen data."""
     for name, verdict in _personal(verdicts).items():
         if (personal := verdict.personal) is not None and personal.gain is not None:
-            yield Use(f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE)
+            yield AdviceRow(
+                f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE
+            )
             if personal.of_joint is not None and personal.chosen != "joint":
-                yield Use(f"{name}, its own data", "joint", personal.of_joint)
+                yield AdviceRow(f"{name}, its own data", "joint", personal.of_joint)
         if verdict.unseen is not None:
-            yield Use(f"{name}, unseen classes", "joint", verdict.unseen)
+            yield AdviceRow(f"{name}, unseen classes", "joint", verdict.unseen)
         if verdict.elsewhere is not None:
-            yield Use(f"{name}, other sites", "joint", verdict.elsewhere)
+            yield AdviceRow(f"{name}, other sites", "joint", verdict.elsewhere)
 
 
 def sentence(verdicts: Verdicts) -> str:
@@ -86,7 +88,7 @@ def notes(verdicts: Verdicts) -> list[str]:
 def for_terminal(verdicts: Verdicts) -> str:
     """The verdicts, and after them the advice."""
     table: list[tuple[str, ...]] = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
-    for use in uses(dict(list(verdicts.items())[: verdict_text.MOST_WORKERS])):
+    for use in uses(dict(list(verdicts.items())[: verdict_text.MAX_WORKERS])):
         each = use.comparison
         difference = (verdict_text.change(each), verdict_text.interval(each), each.outcome)
         table.append((use.title, use.model, *use.figures, *((DASH, DASH, "same") if use.is_same else difference)))
@@ -100,13 +102,15 @@ def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
 
 def _has_own_mix(verdict: Verdict) -> bool:
     """Whether the personal model's test samples differ from those in the row of the worker's own classes."""
-    gain, of_classes = verdict.personal and verdict.personal.gain, verdict.own or verdict.overall
+    gain = verdict.personal and verdict.personal.gain
+    of_classes = verdict.own or verdict.overall
     return bool(gain and of_classes and gain.samples != of_classes.samples)
 
 
 def _of_own(choices: list[Personal]) -> str:
     if len(choices) == 1:
-        chosen, gain = choices[0].chosen, choices[0].gain
+        chosen = choices[0].chosen
+        gain = choices[0].gain
         text = f"it is {CANDIDATES.get(chosen, 'a blend of the lone and the joint model')}"
         return text if chosen == ALONE or gain is None else f"{text}, and was {_outcome([gain])}"
 

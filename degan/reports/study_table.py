@@ -23,7 +23,7 @@ from degan.storage.runs.verdict import Comparison
 from degan.utils.atomic import write_whole
 
 FILES = ("table.md", "table.tex", "table.csv")
-MOST_METRICS = 3
+MAX_METRICS = 3
 UNKNOWN = "-"
 _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
 _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"} | {char: f"\\{char}" for char in "&%$#_{}"}
@@ -32,7 +32,7 @@ _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"} | {c
 PlainRow: TypeAlias = Mapping[str, float | str | None]
 
 
-class Value(NamedTuple):
+class TableCell(NamedTuple):
     """A cell: its text, and its raw values by CSV column."""
 
     text: str
@@ -43,7 +43,7 @@ class Value(NamedTuple):
 class StudyTable:
     """Rows of cells by column title; a row may lack some columns."""
 
-    rows: list[dict[str, Value]]
+    rows: list[dict[str, TableCell]]
     head: list[str]
     caption: str
 
@@ -102,9 +102,10 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     if settings.classifier is not None and len(judged) == len(study.sites):
         # It would repeat the column "together".
         names = [name for name in names if text.word(name) != verdict_text.word(judged[0])]
-    names = names[:MOST_METRICS]
+    names = names[:MAX_METRICS]
 
-    last, best = final_step(study.sites, settings), vote(study.sites, BEST).step
+    last = final_step(study.sites, settings)
+    best = vote(study.sites, BEST).step
     unit = settings.unit
 
     sends_report = settings.security.study is None or outgoing.is_sent(settings, "report")
@@ -183,38 +184,38 @@ def _cautions(study: Study) -> list[str]:
     return [sentence.format(", ".join(names)) for sentence, names in found.items() if names]
 
 
-def _named(name: str) -> dict[str, Value]:
-    return {"site": Value(name, {"site": name})}
+def _named(name: str) -> dict[str, TableCell]:
+    return {"site": TableCell(name, {"site": name})}
 
 
-def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[str, Value]:
+def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[str, TableCell]:
     """The main metric of the best round's model, on the site's test data."""
     name = facts.principal(records) or ""
     value = records.measures.get(name, {}).get(site.worker, {}).get(best or 0)
     if value is None:
         return {}
     shown = f"{value:.1%}" if metrics.kind_of(name).unit == "share" else text.short(value)
-    return {f"best {unit}": Value(shown, {f"best_{unit}": value})}
+    return {f"best {unit}": TableCell(shown, {f"best_{unit}": value})}
 
 
-def _of_site(site: Site, unit: str, last: int, sends_report: bool) -> dict[str, Value]:
+def _of_site(site: Site, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
     report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
-    row = _named(site.name) | {"state": Value(site.state + where, {"state": site.state, "step": site.step})}
+    row = _named(site.name) | {"state": TableCell(site.state + where, {"state": site.state, "step": site.step})}
     if report and report.samples is not None:
-        row["training samples"] = Value(text.count(report.samples), {"training_samples": report.samples})
+        row["training samples"] = TableCell(text.count(report.samples), {"training_samples": report.samples})
     if report and report.step >= site.step:
-        row[f"{unit}s"] = Value(f"{report.took_part:,} of {last:,}", {f"{unit}s": report.took_part})
+        row[f"{unit}s"] = TableCell(f"{report.took_part:,} of {last:,}", {f"{unit}s": report.took_part})
     elif not sends_report and site.step:
-        row[f"last {unit}"] = Value(f"{site.step:,} of {last:,}", {f"last_{unit}": site.step})
+        row[f"last {unit}"] = TableCell(f"{site.step:,} of {last:,}", {f"last_{unit}": site.step})
     return row
 
 
-def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str, Value]:
+def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str, TableCell]:
     row = {}
     line = records.details.get(names[0], {}).get(site.worker, {}) if names else {}
     if line.get("step") and (cases := whole(line.get("cases"))):
-        row["test samples"] = Value(text.count(cases), {"test_samples": cases})
+        row["test samples"] = TableCell(text.count(cases), {"test_samples": cases})
     for name in names:
         shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
         at = records.measures[name].get(site.worker, {})
@@ -222,24 +223,29 @@ def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str,
         step = site.step if site.state == "finished" else max(at, default=0)
         # The value before the first step is that of an untrained model.
         if step and (value := at.get(step)) is not None:
-            row[text.word(name)] = Value(shown(value), {text.word(name): value})
+            row[text.word(name)] = TableCell(shown(value), {text.word(name): value})
     return row
 
 
-def _compared(each: Comparison) -> dict[str, Value]:
-    word, is_grouped = verdict_text.word(each), each.patients not in (None, each.samples)
+def _compared(each: Comparison) -> dict[str, TableCell]:
+    word = verdict_text.word(each)
+    is_grouped = each.patients not in (None, each.samples)
     return {
-        "test samples": Value(text.count(each.samples), {"test_samples": each.samples}),
-        **({"patients": Value(text.count(each.patients or 0), {"patients": each.patients or 0})} if is_grouped else {}),
-        f"{word} alone": Value(verdict_text.value(each, each.alone), {"metric": word, "alone": each.alone}),
-        "together": Value(verdict_text.value(each, each.together), {"together": each.together}),
-        "difference": Value(verdict_text.change(each), {"difference": each.difference}),
-        verdict_text.INTERVAL: Value(verdict_text.interval(each), {"low": each.low, "high": each.high}),
-        "verdict": Value(each.outcome, {"verdict": each.outcome}),
+        "test samples": TableCell(text.count(each.samples), {"test_samples": each.samples}),
+        **(
+            {"patients": TableCell(text.count(each.patients or 0), {"patients": each.patients or 0})}
+            if is_grouped
+            else {}
+        ),
+        f"{word} alone": TableCell(verdict_text.value(each, each.alone), {"metric": word, "alone": each.alone}),
+        "together": TableCell(verdict_text.value(each, each.together), {"together": each.together}),
+        "difference": TableCell(verdict_text.change(each), {"difference": each.difference}),
+        verdict_text.INTERVAL: TableCell(verdict_text.interval(each), {"low": each.low, "high": each.high}),
+        "verdict": TableCell(each.outcome, {"verdict": each.outcome}),
     }
 
 
-def _mean(judged: Sequence[Comparison]) -> dict[str, Value]:
+def _mean(judged: Sequence[Comparison]) -> dict[str, TableCell]:
     """The unweighted mean over sites. It has no interval, because the test samples stay at the sites."""
     alone, together = statistics.fmean(one.alone for one in judged), statistics.fmean(one.together for one in judged)
     cells = _compared(msgspec.structs.replace(judged[0], alone=alone, together=together))

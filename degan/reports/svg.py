@@ -174,7 +174,8 @@ def _thin(points: Sequence[Point]) -> list[Point]:
 def _mean(points: Sequence[Point]) -> list[Point]:
     """The centred running mean over a twentieth of the curve, one-sided where the curve ends."""
     half = max(2, len(points) // 40)
-    total, count = [0.0], [0]
+    total = [0.0]
+    count = [0]
     for _, y in points:
         total.append(total[-1] + (y or 0.0))
         count.append(count[-1] + (y is not None))
@@ -196,7 +197,8 @@ def _band(area: Area, x_at: Callable[[float], float], y_at: Callable[[float], fl
 
 
 def _path(points: Sequence[Point], x_at: Callable[[float], float], y_at: Callable[[float], float]) -> str:
-    path, pen = [], "M"
+    path = []
+    pen = "M"
     for x, y in points:
         if y is None:
             pen = "M"

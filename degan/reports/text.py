@@ -45,7 +45,8 @@ def pretty(name: str) -> str:
 
 def details(name: str) -> str:
     """The suffix of a display name: ` (labels, 5,000 samples)`. A source that the name implies is omitted."""
-    parts, kind = metrics.parse(name), metrics.kind_of(name)
+    parts = metrics.parse(name)
+    kind = metrics.kind_of(name)
     if parts.samples is None:
         return " (evaluated)" if kind in metrics.KINDS else ""
     source = f"{parts.source.replace('_', ' ')}, " if kind.key == parts.family else ""

@@ -22,10 +22,10 @@ INTERVAL = f"{CONFIDENCE:.0%} interval"
 # An accuracy is near chance if it covers less than this share of the way from there to 100%.
 NEAR_CHANCE = 0.25
 # The maximum number of workers, and the line width, in a terminal.
-MOST_WORKERS, WIDTH = 16, 80
+MAX_WORKERS, WIDTH = 16, 80
 
 
-class Row(NamedTuple):
+class VerdictRow(NamedTuple):
     """A row of the table; `own` names the worker's own classes in its second row, and is "" in its first."""
 
     title: str
@@ -56,7 +56,8 @@ def sentence(verdicts: Verdicts) -> str:
 
 
 def _of_one(name: str, verdict: Verdict) -> str:
-    overall, own = verdict.overall, verdict.own
+    overall = verdict.overall
+    own = verdict.own
     assert overall is not None, "the worker has a verdict"
     text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_figures(overall)}"
     if overall.doubt:
@@ -111,17 +112,17 @@ def interval(comparison: Comparison) -> str:
     return f"{change(comparison, comparison.low)} to {change(comparison, comparison.high)}"
 
 
-def rows(verdicts: Verdicts) -> Iterator[Row]:
+def rows(verdicts: Verdicts) -> Iterator[VerdictRow]:
     """A row for each worker, and a second one for its own classes where it is tested on others too."""
     for name, verdict in verdicts.items():
         if verdict.overall is not None and not verdict.classes:
-            yield Row(name, "", verdict.overall)
+            yield VerdictRow(name, "", verdict.overall)
         elif verdict.overall is not None:
             tested = sum(each.test > 0 for each in verdict.classes)
             whole = "all " if tested == len(verdict.classes) else f"{tested:,} of "
-            yield Row(f"{name}, {whole}{_classes(len(verdict.classes))}", "", verdict.overall)
+            yield VerdictRow(f"{name}, {whole}{_classes(len(verdict.classes))}", "", verdict.overall)
         if verdict.own is not None:
-            yield Row("its own", listed(_held(verdict)), verdict.own)
+            yield VerdictRow("its own", listed(_held(verdict)), verdict.own)
 
 
 def method(verdicts: Verdicts, who: str = "worker") -> str:
@@ -198,7 +199,7 @@ def basis(comparison: Comparison) -> str:
 
 def for_terminal(verdicts: Verdicts) -> str:
     """The table, its notes and the summary."""
-    shown = dict(list(verdicts.items())[:MOST_WORKERS])
+    shown = dict(list(verdicts.items())[:MAX_WORKERS])
     table = [("", "alone", "together", "difference", INTERVAL, "")]
     for title, own, each in rows(shown):
         figures = value(each, each.alone), value(each, each.together), change(each), interval(each)

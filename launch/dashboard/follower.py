@@ -35,7 +35,8 @@ class Follower:
         self._file = file
         settings = remote.settings_of(file)
         self.folder = home / settings.name
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
         # Locks the folder while a worker is connected, so that the run is shown as running.
         self._holding = contextlib.ExitStack()
         (first,) = remote.looks(file)

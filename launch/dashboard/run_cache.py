@@ -65,12 +65,13 @@ class Parts:
             return dict(self._parts)
 
 
-class Page:
+class CachedPage:
     """The page of one run; each line of its records is read once."""
 
     def __init__(self, folder: Path) -> None:
         self.title = self.subtitle = ""
-        self._reader, self._parts = RunReader(folder), Parts()
+        self._reader = RunReader(folder)
+        self._parts = Parts()
         self._run: Run | None = None
         self._stamp: object = None
         self._is_drawn = False
@@ -89,8 +90,10 @@ class Page:
         now = stamp(self._reader.folder)
         if self._run is None or now != self._stamp:
             self._run = self._reader.read()
-            self._stamp, self._is_drawn = now, False
-            self.title, self.subtitle = self._run.name, subtitle(self._run)
+            self._stamp = now
+            self._is_drawn = False
+            self.title = self._run.name
+            self.subtitle = subtitle(self._run)
         if self._is_drawn or time.monotonic() < self._draw_at_s:
             # A worker that is killed changes no file.
             self._parts.put(parts_of(self._run, ["state"]))
@@ -102,7 +105,7 @@ class Page:
 
 
 @dataclass
-class Row:
+class ListEntry:
     """The cache entry of one run in the list. Unread rows are due first, starting with the newest run."""
 
     folder: Path
@@ -126,23 +129,24 @@ class Shelf:
             if not root.is_dir():
                 raise UsageError(f"no folder {root}; name run folders, or a folder with run folders such as runs")
         self._roots = list(roots)
-        self._rows: dict[str, Row] = {}
+        self._rows: dict[str, ListEntry] = {}
         self._listed_s = -math.inf
-        self._pages: OrderedDict[Path, Page] = OrderedDict()
+        self._pages: OrderedDict[Path, CachedPage] = OrderedDict()
         self._list = Parts()
         self._list.put({"count": Markup("Reading")})
         # `_lock` guards the rows and the pages; `_reading` is held by the one thread that reads rows.
-        self._lock, self._reading = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._reading = threading.Lock()
 
     def folder(self, name: str) -> Path:
         """The folder of a run. Raises KeyError: there is no such run."""
         return (self._rows.get(name) or self._listed(LOOK_S)[name]).folder
 
-    def page(self, name: str) -> Page:
+    def page(self, name: str) -> CachedPage:
         """The page of a run. Raises KeyError: there is no such run."""
         folder = self.folder(name)
         with self._lock:
-            page = self._pages.setdefault(folder, Page(folder))
+            page = self._pages.setdefault(folder, CachedPage(folder))
             self._pages.move_to_end(folder)
             while len(self._pages) > KEPT_PAGES:
                 self._pages.popitem(last=False)
@@ -159,7 +163,7 @@ class Shelf:
         if not self._reading.acquire(timeout=limit_s):
             return
         try:
-            rows = self._listed(self._patience_s)
+            rows = self._listed(self._interval_s)
             unread = sum(row.stamp is None for row in rows.values())
             for name, row in sorted(rows.items(), key=lambda item: item[1].due_s):
                 if row.due_s > asked_s:
@@ -176,22 +180,24 @@ class Shelf:
             self._reading.release()
 
     @property
-    def _patience_s(self) -> float:
+    def _interval_s(self) -> float:
         return LOOK_S * (1 + len(self._rows) // RUNS_A_LOOK)
 
-    def _read_row(self, name: str, row: Row) -> None:
+    def _read_row(self, name: str, row: ListEntry) -> None:
         before, row.stamp = row.stamp, stamp(row.folder)
         if row.is_running or row.stamp != before:
-            html, row.is_running = Markup(), False
+            html = Markup()
+            row.is_running = False
             # A run that is deleted meanwhile is left out.
             with contextlib.suppress(UsageError, OSError):
                 run = glance(row.folder)
                 now = state.of_run(run)
-                html, row.is_running = row_of(name, run, now), now.name == "running"
+                html = row_of(name, run, now)
+                row.is_running = now.name == "running"
             self._list.put({f"run-{name}": html})
-        row.due_s = time.monotonic() + (LOOK_S if row.is_running else self._patience_s)
+        row.due_s = time.monotonic() + (LOOK_S if row.is_running else self._interval_s)
 
-    def _listed(self, age_s: float) -> dict[str, Row]:
+    def _listed(self, age_s: float) -> dict[str, ListEntry]:
         """The rows by name, from a directory listing that is at most `age_s` old."""
         with self._lock:
             if time.monotonic() - self._listed_s < age_s:
@@ -202,9 +208,10 @@ class Shelf:
                 # The name is part of a URL, and a folder's name need not be UTF-8.
                 name = os.fsencode(label).decode(errors="replace").replace("/", "~")
                 known = self._rows.get(name)
-                rows[name] = known if known and known.folder == folder else Row(folder, -_modified_s(folder))
+                rows[name] = known if known and known.folder == folder else ListEntry(folder, -_modified_s(folder))
             self._list.put({f"run-{name}": Markup() for name in self._rows.keys() - rows.keys()})
-            self._rows, self._listed_s = rows, time.monotonic()
+            self._rows = rows
+            self._listed_s = time.monotonic()
             return rows
 
 

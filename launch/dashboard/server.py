@@ -74,8 +74,8 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
 
     async def events(request: Request) -> Response:
         name = request.path_params.get("name")
-        told = request.headers.get("Last-Event-ID") or request.query_params.get("since", "")
-        since = int(told) if told.isdecimal() and len(told) < 20 else 0
+        last_id = request.headers.get("Last-Event-ID") or request.query_params.get("since", "")
+        since = int(last_id) if last_id.isdecimal() and len(last_id) < 20 else 0
         find = shelf.overview if name is None else lambda: shelf.page(name).parts()
         return StreamingResponse(_changes(request, find, since), media_type="text/event-stream", headers=HEADERS)
 
@@ -89,7 +89,8 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
         return Response(images.whole_png(path), media_type="image/png", headers=headers)
 
     def file(request: Request) -> Response:
-        folder, wanted = shelf.folder(request.path_params["name"]), request.path_params["file"]
+        folder = shelf.folder(request.path_params["name"])
+        wanted = request.path_params["file"]
         if wanted not in read_run(folder, has_pictures=False).files or not _is_in(folder, folder / wanted):
             return _absent()
         return FileResponse(folder / wanted, media_type="text/plain", headers=HEADERS)
@@ -117,7 +118,7 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
     ]
     middleware = [Middleware(TrustedHostMiddleware, allowed_hosts=hosts, www_redirect=False)] if hosts else []
     if token is not None:
-        middleware.append(Middleware(Gate, token=token))
+        middleware.append(Middleware(TokenMiddleware, token=token))
     handlers = dict.fromkeys(GONE, lambda request, error: _absent())
     return Starlette(routes=routes, middleware=middleware, exception_handlers=handlers)
 
@@ -128,7 +129,7 @@ def _newest(parts: Mapping[str, Part]) -> int:
 
 async def _changes(request: Request, find: Callable[[], dict[str, Part]], since: int) -> AsyncIterator[str]:
     """Stream the parts that have changed since a version, until the browser disconnects."""
-    said_s = time.monotonic()
+    sent_s = time.monotonic()
     while not await request.is_disconnected():
         try:
             parts = await run_sync(find)
@@ -139,10 +140,10 @@ async def _changes(request: Request, find: Callable[[], dict[str, Part]], since:
         if changed:
             since = _newest(parts)
             yield f"id: {since}\ndata: {json.dumps(changed)}\n\n"
-            said_s = time.monotonic()
-        elif time.monotonic() - said_s > ALIVE_S:
+            sent_s = time.monotonic()
+        elif time.monotonic() - sent_s > ALIVE_S:
             yield ": alive\n\n"
-            said_s = time.monotonic()
+            sent_s = time.monotonic()
         await anyio.sleep(LOOK_S)
 
 
@@ -177,11 +178,12 @@ def _error(status: int, title: str, text: str) -> Response:
     return _page(page_of(title, text, COMMAND), status)
 
 
-class Gate:
+class TokenMiddleware:
     """ASGI middleware that requires the token. A visitor who passes it in the URL receives it as a cookie."""
 
     def __init__(self, app: ASGIApp, token: str) -> None:
-        self._app, self._token = app, token
+        self._app = app
+        self._token = token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -191,15 +193,15 @@ class Gate:
         # Cookies are shared between a host's ports, so each dashboard, also through SSH, needs its own cookie name.
         cookie = f"degan-token-{request.url.port or 80}"
         answer: ASGIApp = self._app
-        if not self._is_right(request.cookies.get(cookie, "")):
+        if not self._is_valid(request.cookies.get(cookie, "")):
             answer = _error(403, "Token required", "Open the address that the dashboard has printed.")
-            if self._is_right(request.query_params.get("token", "")):
+            if self._is_valid(request.query_params.get("token", "")):
                 answer = RedirectResponse(request.url.remove_query_params("token"), 303, headers=HEADERS)
                 # With "strict", a link from an email would not send the cookie.
                 answer.set_cookie(cookie, self._token, httponly=True, samesite="lax")
         await answer(scope, receive, send)
 
-    def _is_right(self, token: str) -> bool:
+    def _is_valid(self, token: str) -> bool:
         return hmac.compare_digest(token.encode(), self._token.encode())
 
 

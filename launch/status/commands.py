@@ -36,7 +36,7 @@ WATCH_S = 2.0
 WIDTH = 120
 
 
-class Look(NamedTuple):
+class Snapshot(NamedTuple):
     """A snapshot of a run, as text and as JSON; `is_over` once no worker is training."""
 
     text: str
@@ -55,7 +55,7 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log) -> int:
         UsageError: the target is neither, its nodes cannot be queried, or the relay of a study does not answer.
     """
     with _screen(is_watched and not as_json, log) as display:
-        for look in _looks(target, is_watched):
+        for look in _snapshots(target, is_watched):
             display(json.dumps(look.plain, indent=None if is_watched else 2) if as_json else look.text)
             if look.is_over:
                 break
@@ -72,15 +72,15 @@ def _screen(is_live: bool, log: Log) -> Iterator[Callable[[str], None]]:
         yield lambda text: live.update(Text(text, no_wrap=True), refresh=True)
 
 
-def _looks(target: str, is_watched: bool) -> Iterator[Look]:
+def _snapshots(target: str, is_watched: bool) -> Iterator[Snapshot]:
     folder = Path(target)
     if folder.is_dir():
         check_is_one(folder)
         reader = RunReader(folder)
-        yield _look_into(reader.glance())
+        yield _snapshot_of(reader.glance())
         while is_watched:
             time.sleep(WATCH_S)
-            yield _look_into(reader.glance())
+            yield _snapshot_of(reader.glance())
         return
     # Import the bus only when nodes are queried.
     from launch.status import remote, remote_table
@@ -94,7 +94,7 @@ def _looks(target: str, is_watched: bool) -> Iterator[Look]:
             if settings.security.study is not None:
                 # The sites of a study may return, even after days.
                 is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
-            yield Look(remote_table.as_text(found, settings, WIDTH), found, is_over)
+            yield Snapshot(remote_table.as_text(found, settings, WIDTH), found, is_over)
             if not is_watched and remote.is_dark(found) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {found['workers'][0]['why']}")
 
@@ -108,7 +108,7 @@ def _as_experiment(target: str) -> Iterator[None]:
         raise error if Path(target).exists() else UsageError(f"no run folder {target}; {error}") from None
 
 
-def _look_into(run: Run) -> Look:
+def _snapshot_of(run: Run) -> Snapshot:
     rows = [
         Row(worker, run.planned_steps or 0, run, state.of_worker(run, number), settings=run.experiment)
         for number, worker in run.workers.items()
@@ -123,7 +123,7 @@ def _look_into(run: Run) -> Look:
         text += f"\n{now.why}"
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
     plain = {"run": run.name, "steps": run.planned_steps, "workers": workers}
-    return Look(text, plain, all(row.state != "training" for row in rows))
+    return Snapshot(text, plain, all(row.state != "training" for row in rows))
 
 
 def stop(target: str, log: Log) -> int:
@@ -149,11 +149,11 @@ def stop(target: str, log: Log) -> int:
         raise UsageError(f"{folder} is not a run folder")
     elif not _ask_here(folder) and not places.ask_to_stop(folder):
         raise UsageError(f"no worker of {folder} trains on this machine; give the experiment file with its nodes")
-    log.show(_what_follows(folder))
+    log.show(_stop_message(folder))
     return 0
 
 
-def _what_follows(target: Path) -> str:
+def _stop_message(target: Path) -> str:
     """The confirmation of a stop request."""
     if target.is_file() and target.with_suffix(".study").is_dir():
         return "all sites are asked to save and stop after their present round; each resumes with its own command"

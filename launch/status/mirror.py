@@ -29,7 +29,9 @@ class Mirror:
     """
 
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str] | None = None) -> None:
-        self.folder, self._settings, self._digests = folder, settings, dict(digests or {})
+        self.folder = folder
+        self._settings = settings
+        self._digests = dict(digests or {})
         self._labels = Labels.of(settings)
         # The last recorded state of each worker, and step of each worker and metric ("" for the statistics).
         self._states: dict[int, str] = {}
@@ -47,7 +49,9 @@ class Mirror:
         if self._settings.security.study is not None:
             self._note_sites(look)
         for one in look["workers"]:
-            worker, state, why = one["worker"], one["state"], one["why"]
+            worker = one["worker"]
+            state = one["state"]
+            why = one["why"]
             if self._states.get(worker) != state:
                 self._states[worker] = state
                 _append(self.folder / LOG, dated(f"{self._labels.short(worker)}: {state}{f' ({why})' if why else ''}"))

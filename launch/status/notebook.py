@@ -22,7 +22,8 @@ class NotebookDisplay:
     """A progress bar above the text that `describe` returns; both are removed at the end."""
 
     def __init__(self, board: Board, describe: Callable[[], str]) -> None:
-        self._board, self._describe = board, describe
+        self._board = board
+        self._describe = describe
         self._drawn_s = time.monotonic()
         self._handle: Any = None
 
@@ -42,6 +43,7 @@ class NotebookDisplay:
             self._handle.update(self._content(), raw=True)
 
     def _content(self) -> dict[str, str]:
-        progress, text = self._board.progress(), self._describe()
+        progress = self._board.progress()
+        text = self._describe()
         bar = f'<progress value="{progress.step}" max="{progress.total}" style="width: 24em"></progress>'
         return {"text/plain": text, "text/html": f"{bar}<pre>{html.escape(text)}</pre>"}

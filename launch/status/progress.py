@@ -94,7 +94,8 @@ class Board:
         self.rows = [
             Row(self.records.workers[worker.number], total, self.records, settings=settings) for worker in workers
         ]
-        self._workers, self._folder = workers, folder
+        self._workers = workers
+        self._folder = folder
         # A script may set the number of steps; a worker then writes it into the run's settings when it starts.
         self._awaits_total = settings is not None and settings.script.sets_steps
         self._activities = [Activities(worker.stats.path.parent) for worker in workers]
@@ -128,7 +129,8 @@ class Board:
         """The progress of the slowest worker that has not died."""
         now_s = time.monotonic()
         rows = [row for row in self.rows if row.state != "died"] or self.rows
-        step, total = min(row.record.step or 0 for row in rows), rows[0].total
+        step = min(row.record.step or 0 for row in rows)
+        total = rows[0].total
         if self._first is None and step and all(row.state != "starting" for row in rows):
             self._first = step, now_s
         left_s = None

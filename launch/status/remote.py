@@ -71,9 +71,10 @@ def looks(file: str, every_s: float | None = None) -> Iterator[dict[str, Any]]:
 def ask_to_stop(file: str) -> list[int]:
     """Ask all workers to save and stop together; returns those that are connected. Raises UsageError as `looks`."""
     settings = settings_of(file)
-    asked, refused = set[int](), ""
+    asked = set[int]()
+    refused = ""
     # Sites do not forward the request, and a seat accepts it only from its own user. The organiser has all logins.
-    for visitor in _as_leader(settings, file) or [_visitor_of(settings, file)]:
+    for visitor in _organiser_visitors(settings, file) or [_visitor_of(settings, file)]:
         with contextlib.closing(visitor):
             try:
                 asked.update(visitor.ask_to_stop())
@@ -87,7 +88,7 @@ def ask_to_stop(file: str) -> list[int]:
     return sorted(asked)
 
 
-def _as_leader(settings: degan.settings.Experiment, file: str) -> list[Visitor]:
+def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[Visitor]:
     """A visitor for each site, if a study's folder is beside the file. Raises UsageError if it is damaged."""
     if isinstance(settings.peers, int) or settings.security.folder is not None:
         return []
@@ -105,7 +106,7 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
     """
     if isinstance(settings.peers, int):
         raise UsageError(f"{file}: peers is a number, not a list of Redis URLs; give the run folder instead")
-    for visitor in _as_leader(settings, file):
+    for visitor in _organiser_visitors(settings, file):
         return visitor
 
     refused: UsageError | None = None
@@ -122,13 +123,15 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
 
 def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[str, Any]:
     """Build one snapshot, in the format of the module's docstring."""
-    steps, is_study = settings.run.steps, settings.security.study is not None
+    steps = settings.run.steps
+    is_study = settings.security.study is not None
     seated = seating.by_seat(settings, sights) if is_study else [seating.Seated(sight, None) for sight in sights]
     names = provenance.seats_of(settings)
     found = [_site(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
     found = sites.compared(found, settings) if is_study else found
 
-    workers, furthest = [], max(site.step for site in found)
+    workers = []
+    furthest = max(site.step for site in found)
     for site, (sight, _) in zip(found, seated, strict=True):
         if site.state == sites.OTHER_SETTINGS:
             sight = dataclasses.replace(sight, news={})
@@ -175,7 +178,8 @@ def is_dark(look: Mapping[str, Any]) -> bool:
 
 
 def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Sight, origin: Provenance | None) -> Site:
-    steps, report = settings.run.steps, _report(settings, sight)
+    steps = settings.run.steps
+    report = _report(settings, sight)
     logged = _part(sight, "stats").get("step")
     step = max(logged if isinstance(logged, int) else 0, sight.lease.step if sight.lease else 0)
 
@@ -185,10 +189,12 @@ def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Si
         state = sight.lease.phase
     elif sight.mark and origin is not None:
         model = origin.models.get(provenance.RESULT)
-        state, step = "finished", model.step if model else steps
+        state = "finished"
+        step = model.step if model else steps
         report = None if report and report.has_failed else report
     elif report and report.has_failed and report.step >= step:
-        state, step = "failed", report.step
+        state = "failed"
+        step = report.step
     else:
         step = max(step, report.step if report else 0)
         state = "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"

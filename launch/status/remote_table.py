@@ -40,7 +40,8 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
 
 def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
     def memory(row: Row) -> str:
-        used, most = workers[row.worker]["redis_bytes"], workers[row.worker]["redis_limit_bytes"]
+        used = workers[row.worker]["redis_bytes"]
+        most = workers[row.worker]["redis_limit_bytes"]
         return f"{octets(used)}{f' of {octets(most)}' if most else ''}" if used else "-"
 
     def rate(row: Row) -> str:

@@ -53,7 +53,8 @@ def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
             lease = None
         elif lease is not None and best != _rank(ours, holder or ours):
             # The site has reconnected, and its earlier records belong to another experiment.
-            found, origin = ({"news": number} if holder else {}), holder
+            found = {"news": number} if holder else {}
+            origin = holder
 
         report = sights[found["report"]].report if "report" in found else {}
         news = sights[found["news"]].news if "news" in found else {}

@@ -41,7 +41,7 @@ STAGE_WIDTH = 48
 TITLE_WIDTH = 10
 # The lines of a live table other than rows: progress, two title lines, the count of hidden workers, the cursor.
 FRAME_LINES = 5
-MOST_STAGES = 4
+MAX_STAGES = 4
 
 
 @dataclass(frozen=True)
@@ -108,9 +108,10 @@ def _parent(row: Row) -> str:
 
 def _offences(row: Row) -> str:
     """The violations that the worker has counted by peer, and the peers it has banned: `w2: 3, w7: banned`."""
-    offences, banned = facts.offences(row.record), facts.banned(row.record)
-    told = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
-    return _some(told) or UNKNOWN
+    offences = facts.offences(row.record)
+    banned = facts.banned(row.record)
+    notes = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
+    return _some(notes) or UNKNOWN
 
 
 def _some(texts: list[str]) -> str:
@@ -341,17 +342,19 @@ class PlainDisplay:
     """One line for a worker when its state changes, and every `every_s` seconds until it has ended."""
 
     def __init__(self, board: Board, log: Output, every_s: float) -> None:
-        self._board, self._log, self._every_s = board, log, every_s
+        self._board = board
+        self._log = log
+        self._every_s = every_s
         # By worker: its state, its step and stage, and the time of its last line.
         self._shown: dict[int, tuple[str, tuple[int | None, str], float]] = {}
-        self._told: set[str] = set()
+        self._notes: set[str] = set()
 
     def __enter__(self) -> PlainDisplay:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.update()
-        self._tell_symptoms()
+        self._print_symptoms()
 
     def update(self) -> None:
         """Read new records, and print the lines that are due."""
@@ -362,7 +365,7 @@ class PlainDisplay:
             self._shown[row.worker] = (row.state, (row.record.step, row.stage), now)
             self._log.progress(line(row))
         if due:
-            self._tell_symptoms()
+            self._print_symptoms()
 
     def _is_due(self, row: Row, now: float) -> bool:
         state, place, since = self._shown.get(row.worker, ("", (None, ""), 0.0))
@@ -372,10 +375,10 @@ class PlainDisplay:
             return now - since >= self._every_s
         return state in ("starting", "training") and now - since >= REPEAT_S
 
-    def _tell_symptoms(self) -> None:
+    def _print_symptoms(self) -> None:
         for symptom in symptoms_of(self._board.rows):
-            if symptom.what not in self._told:
-                self._told.add(symptom.what)
+            if symptom.what not in self._notes:
+                self._notes.add(symptom.what)
                 self._log.progress(symptom.sentence)
 
 
@@ -387,7 +390,8 @@ class LiveDisplay:
 
     def __init__(self, board: Board) -> None:
 
-        self._board, self._drawn = board, 0.0
+        self._board = board
+        self._drawn = 0.0
         # Reserve the final width of the step column.
         self._widths = {STEP: max(len(f"{row.total}/{row.total}") for row in board.rows)}
         # Only this thread draws: a refreshing thread would collide with the printing of log lines.
@@ -418,12 +422,13 @@ class LiveDisplay:
             to_nowhere(sys.__stdout__ or sys.stdout)
 
     def _table(self) -> RenderableType:
-        rows, console = self._board.rows, self._live.console
+        rows = self._board.rows
+        console = self._live.console
         now = widths(rows, shown(rows, LIVE))
         self._widths = {column: max(width, self._widths.get(column, 0)) for column, width in now.items()}
-        told = self._told()
-        told_lines = sum(len(text.wrap(console, console.width)) for text in told)
-        visible = _most_telling(rows, max(1, console.height - told_lines - FRAME_LINES))
+        notes = self._notes()
+        note_lines = sum(len(text.wrap(console, console.width)) for text in notes)
+        visible = _most_relevant(rows, max(1, console.height - note_lines - FRAME_LINES))
         titles, lines = _grid(visible, self._widths, console.width)
 
         table = [Text(title, "dim", no_wrap=True) for title in titles]
@@ -432,9 +437,9 @@ class LiveDisplay:
             table[-1].highlight_words([row.state], COLOURS[row.state])
         if len(visible) < len(rows):
             table.append(Text(f"and {len(rows) - len(visible)} more workers", "dim"))
-        return Group(self._progress(), *table, *told)
+        return Group(self._progress(), *table, *notes)
 
-    def _told(self) -> list[Text]:
+    def _notes(self) -> list[Text]:
         """The stages, remarks and symptoms below the table."""
         rows = self._board.rows
         # A text of one worker would move the columns of all.
@@ -442,13 +447,13 @@ class LiveDisplay:
         for row in rows:
             if row.stage:
                 stages.setdefault(_stage(row), []).append(WORKER.show(row))
-        told = [
+        notes = [
             Text(f"{_some(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
-            for stage, workers in list(stages.items())[:MOST_STAGES]
+            for stage, workers in list(stages.items())[:MAX_STAGES]
         ]
-        told += [Text(text, "dim") for text in remarks(rows)]
-        told += [Text(symptom.sentence, "yellow") for symptom in symptoms_of(rows)]
-        return told
+        notes += [Text(text, "dim") for text in remarks(rows)]
+        notes += [Text(symptom.sentence, "yellow") for symptom in symptoms_of(rows)]
+        return notes
 
     def _progress(self) -> RenderableType:
         progress = self._board.progress()
@@ -471,7 +476,7 @@ def _progress_text(progress: Progress) -> str:
     return f"{text}  {duration(progress.elapsed_s)} so far{left}"
 
 
-def _most_telling(rows: Sequence[Row], most: int) -> list[Row]:
+def _most_relevant(rows: Sequence[Row], most: int) -> list[Row]:
     """At most `most` rows, in worker order, preferring workers in trouble and then the slowest."""
     ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
     return sorted(ranked[:most], key=lambda row: row.worker)

@@ -26,7 +26,8 @@ def holds_another_experiment(folder: Path, settings: Experiment, digests: Mappin
     Args:
         digests: see `degan.storage.runs.sites.Study`.
     """
-    study, models = sites.read(folder), models_in(folder)
+    study = sites.read(folder)
+    models = models_in(folder)
     if study is None or not (models or any(site.report for site in study.sites)):
         return False
     if study.experiment:

@@ -78,7 +78,8 @@ def update(
     is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
     has_begun_again = not is_finished and any(site.provenance for site in found)
     for stored in earlier.models_in(folder):
-        weights, its_votes = _weights_of(stored), votes if stored == model else of_best
+        weights = _weights_of(stored)
+        its_votes = votes if stored == model else of_best
         is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
         if has_begun_again or votes.seats and is_rejected:
             log.log(

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from degan.errors import UsageError
 
-MOST_RUNS = 10_000
+MAX_RUNS = 10_000
 # Characters to replace in a folder's name, which is also used as a label and as a shell argument.
 _STRANGE = re.compile(r"[^A-Za-z0-9.=,+-]+")
 _LONGEST = 100
@@ -39,8 +39,8 @@ def cells(grid: Sequence[str]) -> list[Cell]:
     if twice := [key for key, count in Counter(keys).items() if count > 1]:
         raise UsageError(f"--grid {twice[0]}: given twice; put all its values in one list")
     count = math.prod(len(values) for _, values in axes)
-    if count > MOST_RUNS:
-        raise UsageError(f"--grid: these are {count:,} runs, and a sweep has at most {MOST_RUNS:,}")
+    if count > MAX_RUNS:
+        raise UsageError(f"--grid: these are {count:,} runs, and a sweep has at most {MAX_RUNS:,}")
     # A short name is enough where it is unique: `parts` for `mode.parts`.
     last = Counter(key.rpartition(".")[2] for key in keys)
     short = [name if last[name := key.rpartition(".")[2]] == 1 else key for key in keys]
@@ -83,6 +83,6 @@ def _counted(part: str) -> Iterator[str]:
         yield part
         return
     first, last = int(ends[1]), int(ends[2])
-    if not first <= last < first + MOST_RUNS:
-        raise UsageError(f"--grid: {part} is not a range of at most {MOST_RUNS:,} numbers, the lowest first")
+    if not first <= last < first + MAX_RUNS:
+        raise UsageError(f"--grid: {part} is not a range of at most {MAX_RUNS:,} numbers, the lowest first")
     yield from map(str, range(first, last + 1))

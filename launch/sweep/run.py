@@ -172,7 +172,7 @@ def way_of(where: str, hosts: str | None, options: str) -> Way:
 
 
 @dataclass
-class _Run:
+class _RunningProcess:
     """A running run: its process and its output file."""
 
     cell: Cell
@@ -204,23 +204,25 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     finished = sweep.finished
     waiting = deque(cell for cell in sweep.cells if cell.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
-    going: list[_Run] = []
+    running: list[_RunningProcess] = []
     with Interrupts() as interrupts:
         try:
-            while (waiting or going) and not interrupts.count:
-                while waiting and len(going) < sweep.at_once:
-                    going.append(_start(sweep, waiting.popleft()))
-                    log.write("stage", f"{going[-1].cell.name} begins")
-                for one in [one for one in going if one.process.poll() is not None]:
-                    going.remove(one)
+            while (waiting or running) and not interrupts.count:
+                while waiting and len(running) < sweep.at_once:
+                    running.append(_start(sweep, waiting.popleft()))
+                    log.write("stage", f"{running[-1].cell.name} begins")
+                for one in [one for one in running if one.process.poll() is not None]:
+                    running.remove(one)
                     _note(sweep, one, log)
                 interrupts.wait(processes.POLL_S)
             if interrupts.count:
                 log.log(f"{interrupts.name}: the runs save and exit; a second Ctrl-C kills them")
                 seen = interrupts.count
-                processes.stop([one.process for one in going], signal.SIGINT, GRACE_S, lambda: interrupts.count > seen)
+                processes.stop(
+                    [one.process for one in running], signal.SIGINT, GRACE_S, lambda: interrupts.count > seen
+                )
         finally:
-            for one in going:
+            for one in running:
                 processes.kill(one.process)
         if interrupts.count:
             log.log(f"to resume, run the same command with --resume; {len(sweep.finished)} runs are finished")
@@ -228,7 +230,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     return _conclude(sweep, log)
 
 
-def _start(sweep: Sweep, cell: Cell) -> _Run:
+def _start(sweep: Sweep, cell: Cell) -> _RunningProcess:
     folder = sweep.folder(cell)
     overrides = [part for setting in cell.settings for part in ("--set", setting)]
     way = sweep.way
@@ -238,12 +240,13 @@ def _start(sweep: Sweep, cell: Cell) -> _Run:
     words = [str(sweep.out / SETTINGS), "--out", str(folder), *overrides, *code, *way.options, *resume]
     with open(output, "wb") as file:
         process = processes.start([*sweep.commands.launch, way.command, *words], file)
-    return _Run(cell, process, output, time.monotonic())
+    return _RunningProcess(cell, process, output, time.monotonic())
 
 
-def _note(sweep: Sweep, one: _Run, log: Log) -> None:
+def _note(sweep: Sweep, one: _RunningProcess, log: Log) -> None:
     """Append an ended run to the journal."""
-    seconds, code = time.monotonic() - one.began_s, one.process.returncode
+    seconds = time.monotonic() - one.began_s
+    code = one.process.returncode
     last = processes.last_lines(one.output, count=1) or [processes.how_it_ended(code)]
     why = "" if code == 0 else last[0].strip().removeprefix("error: ")
     line = {"run": one.cell.name, "settings": one.cell.settings, "code": code, "seconds": round(seconds, 1), "why": why}

@@ -36,7 +36,8 @@ def section(run: Run) -> list[Block]:
 
 def _utility(run: Run) -> str:
     """The utility of the run and the success of the principal attack, in one sentence; "" where that was not tried."""
-    success, name = attacks.success(run.attacks), facts.principal(run) or ""
+    success = attacks.success(run.attacks)
+    name = facts.principal(run) or ""
     if success is None:
         return ""
     curve = facts.curve(run, name)

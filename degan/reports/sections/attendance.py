@@ -9,7 +9,7 @@ from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
 
 # More spans than this are only counted.
-MOST_SPANS = 20
+MAX_SPANS = 20
 
 
 def sentences(run: Run) -> list[str]:
@@ -25,11 +25,11 @@ def sentences(run: Run) -> list[str]:
         home = run.folder / f"w{number}"
         if home.is_dir():
             record = attendance.read(home, run.log_every)
-            found.append(_described(record, number, labels, run.planned_steps or 0))
+            found.append(_describe(record, number, labels, run.planned_steps or 0))
     return found
 
 
-def _described(record: Attendance, number: int, labels: Labels, steps: int) -> str:
+def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> str:
     unit = labels.step
     text = f"{labels.title([number])} took part in {_listed(record.took_part, unit)}"
     text += f" ({count(attendance.size(record.took_part))} of {count(steps)})."
@@ -46,6 +46,6 @@ def _listed(spans: Spans, unit: str) -> str:
     """`rounds 1 to 3, 7`."""
     if not spans:
         return f"no {unit}"
-    parts = [str(first) if first == last else f"{first} to {last}" for first, last in spans[:MOST_SPANS]]
-    more = f" and {count(attendance.size(spans[MOST_SPANS:]))} more" if spans[MOST_SPANS:] else ""
+    parts = [str(first) if first == last else f"{first} to {last}" for first, last in spans[:MAX_SPANS]]
+    more = f" and {count(attendance.size(spans[MAX_SPANS:]))} more" if spans[MAX_SPANS:] else ""
     return f"{unit}{'s' if attendance.size(spans) > 1 else ''} {', '.join(parts)}{more}"

@@ -9,7 +9,7 @@ from degan.reports.blocks import Block, Grid, Heading, Table
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
-from degan.reports.sections.loose import as_list, as_map, newest_line
+from degan.reports.sections.tolerant import as_list, as_map, newest_line
 from degan.reports.text import percent, short
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs.folder import Run
@@ -44,7 +44,7 @@ def _parent(line: Mapping[str, object]) -> tuple[int, int] | None:
     return None
 
 
-def _story(cell: int, line: Mapping[str, object]) -> str:
+def _tooltip(cell: int, line: Mapping[str, object]) -> str:
     parent = _parent(line)
     if parent is None:
         return f"cell {cell} has no records"
@@ -63,7 +63,7 @@ def _grid(run: Run, scores: Mapping[int, float]) -> Table | None:
         [f"w{row * width}" for row in range(height)],
         [f"+{column}" for column in range(width)],
         {divmod(cell, width): score for cell, score in scores.items() if cell < run.size},
-        tips={divmod(cell, width): _story(cell, newest_line(run, cell)) for cell in range(run.size)},
+        tips={divmod(cell, width): _tooltip(cell, newest_line(run, cell)) for cell in range(run.size)},
     )
     return matrix.table("The grid", "The distance of each cell's mixture. Hover to see the mixture and the parent.")
 

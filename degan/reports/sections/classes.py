@@ -5,14 +5,14 @@ from __future__ import annotations
 from degan.reports.blocks import Block, Fold, Grid, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
-from degan.reports.sections.loose import as_list
+from degan.reports.sections.tolerant import as_list
 from degan.reports.text import count, dotted, many, percent
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number, whole
 
 # The maximum number of confusion matrices on a page, and of cells in all but the first.
-MOST_CONFUSIONS, MOST_FIELDS = 16, 20_000
+MAX_CONFUSIONS, MAX_CELLS = 16, 20_000
 
 
 def confusion(run: Run) -> list[Block]:
@@ -26,7 +26,7 @@ def other_confusions(run: Run) -> list[Block]:
     for worker, record in run.confusions.items():
         first_with.setdefault(str(record.get("counts")), worker)
     fields = max((len(as_list(record.get("counts"))) ** 2 for record in run.confusions.values()), default=0)
-    workers = list(first_with.values())[1 : min(MOST_CONFUSIONS, 1 + MOST_FIELDS // max(1, fields))]
+    workers = list(first_with.values())[1 : min(MAX_CONFUSIONS, 1 + MAX_CELLS // max(1, fields))]
     tables = [_confusion(run, worker) for worker in workers]
     return [Fold("Confusion matrices of other workers", [Grid(tables, "wide")])] if any(tables) else []
 

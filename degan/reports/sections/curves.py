@@ -43,7 +43,8 @@ def quality(run: Run) -> list[Block]:
         return [next(_of_steps(run), "No evaluation yet.")]
 
     points = facts.curve(run, name)
-    last, best = points[-1], facts.best(run, name)
+    last = points[-1]
+    best = facts.best(run, name)
     labels = Labels.of(run.experiment)
     whose = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
     aside = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"

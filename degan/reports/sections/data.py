@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from degan.reports.blocks import Block, Fold, Grid, Heading, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
-from degan.reports.sections.loose import as_list, as_map
+from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import count
 from degan.storage.runs.folder import Run, Shards
 from degan.storage.runs.records import number

@@ -17,7 +17,7 @@ from degan.storage.runs.records import Worker
 # The update filter occasionally drops an honest worker's update, so fewer violations than this are not reported.
 SUSPICIOUS = 3
 # Further sentences are only counted.
-MOST_LINES = 20
+MAX_LINES = 20
 # The number of time bins in the chart of events.
 PERIODS = 48
 
@@ -25,8 +25,8 @@ PERIODS = 48
 def section(run: Run) -> list[Block]:
     """A sentence for each fault, and the events over time."""
     lines = list(of_the_workers(run))
-    if len(lines) > MOST_LINES:
-        lines[MOST_LINES:] = [f"And {count(len(lines) - MOST_LINES)} more."]
+    if len(lines) > MAX_LINES:
+        lines[MAX_LINES:] = [f"And {count(len(lines) - MAX_LINES)} more."]
     lines += [f"{file}: {many(number, 'line')} could not be read." for file, number in run.unreadable.items()]
     none = "None: no message dropped, no worker lost, no restart."
     return [Heading("Faults"), Alert(lines) if lines else none, _events(run)]
@@ -34,7 +34,8 @@ def section(run: Run) -> list[Block]:
 
 def of_the_workers(run: Run) -> Iterator[str]:
     """The faults of the workers and between them."""
-    reached, behind = facts.steps(run) or 0, facts.behind(run)
+    reached = facts.steps(run) or 0
+    behind = facts.behind(run)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
     labels = Labels.of(run.experiment)
     witnesses: dict[str, list[str]] = {}
@@ -63,7 +64,8 @@ def _events(run: Run) -> Table | None:
     end_s = max(facts.seconds(run) or 0.0, events[-1].seconds) or 1.0
     rows = {worker: row for row, worker in enumerate(sorted({event.worker for event in events}))}
 
-    counts, kinds = Counter[tuple[int, int]](), Counter[str]()
+    counts = Counter[tuple[int, int]]()
+    kinds = Counter[str]()
     texts: dict[tuple[int, int], list[str]] = {}
     for event in events:
         place = rows[event.worker], min(PERIODS - 1, max(0, int(PERIODS * event.seconds / end_s)))
@@ -91,7 +93,8 @@ def _of_worker(worker: Worker, labels: Labels) -> Iterator[str]:
         span = f"{labels.step}s {first:,} to {last:,}"
         yield f"{name} trained alone in {steps:,} of the {span}: all of its peers were gone."
 
-    offences, banned = facts.offences(worker), facts.banned(worker)
+    offences = facts.offences(worker)
+    banned = facts.banned(worker)
     is_suspicious = bool(banned) or max(offences.values(), default=0) >= SUSPICIOUS
     for reason, messages in worker.dropped.items():
         if messages and (is_suspicious or reason != "gated"):

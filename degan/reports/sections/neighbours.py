@@ -10,7 +10,7 @@ from degan.reports.blocks import Figure, Table
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
-from degan.reports.sections.loose import as_map, by_peer, newest_line
+from degan.reports.sections.tolerant import as_map, by_peer, newest_line
 from degan.reports.text import octets, short
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Sample, number
@@ -48,7 +48,8 @@ def apart(run: Run) -> list[Sample]:
 
 def _edges(run: Run) -> Table | None:
     """The bytes that each worker has used from each neighbour, with their mean staleness."""
-    sizes, tips = {}, {}
+    sizes = {}
+    tips = {}
     for reader in range(run.size):
         for sender, noted in by_peer(newest_line(run, reader).get("neighbours"), run.size).items():
             states, size, ages = (number(as_map(noted).get(key)) for key in ("states", "received_bytes", "staleness"))

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
-from degan.reports.sections.loose import as_list, as_map
+from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
 from degan.storage.runs import identities, protection
@@ -25,7 +25,8 @@ def section(run: Run) -> list[Block]:
         return hidden(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(whole, as_list(record.get(RESUMES))) if step is not None]
-    reached, epsilon = _reached(run), number(record.get("epsilon"))
+    reached = _reached(run)
+    epsilon = number(record.get("epsilon"))
     is_defect = reached is not None and epsilon is not None and reached[0] > epsilon and not resumes
     labels = Labels.of(run.experiment)
     rows = list(_bounds(record, reached, labels))

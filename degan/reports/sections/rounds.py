@@ -8,7 +8,7 @@ from degan.reports.blocks import Figure, Table
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
-from degan.reports.sections.loose import by_peer, newest_line
+from degan.reports.sections.tolerant import by_peer, newest_line
 from degan.reports.sections.workers import COUNTERS
 from degan.reports.text import count, many
 from degan.storage.runs import facts
@@ -23,7 +23,8 @@ def leaders(run: Run) -> str:
         return ""
     labels = Labels.of(run.experiment)
     later = "".join(f", {labels.name(leader)} from {labels.step} {count(step)} on" for leader, step in terms[1:])
-    first, rounds = labels.title([terms[0][0]]), "all of them" if labels.step == "step" else "all rounds"
+    first = labels.title([terms[0][0]])
+    rounds = "all of them" if labels.step == "step" else "all rounds"
     sentence = f"{first} led first{later}." if later else f"{first} led {rounds}."
     void = facts.void_rounds(run)
     if void is not None:

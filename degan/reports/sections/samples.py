@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from degan.reports.blocks import Block, Film, Grid, Heading, Shown
+from degan.reports.blocks import Block, CaptionedImage, Grid, Heading, SampleSlider
 from degan.reports.labels import Labels
 from degan.reports.text import count, dotted, many, short, word
 from degan.settings.schema.data import OF_SITES
@@ -13,7 +13,7 @@ from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import Picture
 
 # The maximum number of class rows in a grid.
-MOST_NAMES = 100
+MAX_NAMES = 100
 
 
 def film(run: Run) -> list[Block]:
@@ -24,17 +24,19 @@ def film(run: Run) -> list[Block]:
     by_worker = run.measures.get(name, {})
     values = by_worker[min(by_worker)] if by_worker else {}
 
-    frames: list[Shown] = []
+    frames: list[CaptionedImage] = []
     reals = None
     for picture in run.pictures:
         if picture.is_reals:
-            reals = Shown(picture, "reals", "Real samples")
+            reals = CaptionedImage(picture, "reals", "Real samples")
             continue
         value = None if picture.step is None else values.get(picture.step)
         remark = dotted(picture.remark, "" if value is None else f"{word(name)} {short(value)}")
-        frames.append(Shown(picture, f"frame-{len(frames)}", _step(picture, Labels.of(run.experiment)), remark))
+        frames.append(
+            CaptionedImage(picture, f"frame-{len(frames)}", _step(picture, Labels.of(run.experiment)), remark)
+        )
     between = f"{many(run.pictures_left_out, 'image')} in between not shown; they are in the run folder."
-    block = Film(frames, reals, f"{between if run.pictures_left_out else ''} {_row_names(run)}".strip())
+    block = SampleSlider(frames, reals, f"{between if run.pictures_left_out else ''} {_row_names(run)}".strip())
     return [replace(block, empty="No samples were drawn; see run.snapshot_every.") if _draws_none(run) else block]
 
 
@@ -69,14 +71,14 @@ def _draws_none(run: Run) -> bool:
 def _row_names(run: Run) -> str:
     """The class names that the grid's font may not render; the grid shows their numbers instead."""
     names = run.shards.classes if run.shards and run.experiment and run.experiment.conditional else []
-    rare = [f"class {label} is {name}" for label, name in enumerate(names[:MOST_NAMES]) if not name.isascii()]
+    rare = [f"class {label} is {name}" for label, name in enumerate(names[:MAX_NAMES]) if not name.isascii()]
     return f"Rows: {'; '.join(rare)}." if rare else ""
 
 
 def of_workers(run: Run) -> list[Block]:
     """Each worker's latest samples, with identical grids shown once; for a classifier, real samples."""
     if run.pictures and _has_only_reals(run):
-        return [Heading("Training data"), Grid([Shown(run.pictures[0], "reals", "Real samples")], "pictures")]
+        return [Heading("Training data"), Grid([CaptionedImage(run.pictures[0], "reals", "Real samples")], "pictures")]
     same: dict[bytes, list[int]] = {}
     for worker, picture in run.newest.items():
         same.setdefault(picture.data, []).append(worker)
@@ -86,7 +88,7 @@ def of_workers(run: Run) -> list[Block]:
     shown = []
     for workers in same.values():
         picture = run.newest[workers[0]]
-        shown.append(Shown(picture, f"worker-{workers[0]}", labels.title(workers), _step(picture, labels)))
+        shown.append(CaptionedImage(picture, f"worker-{workers[0]}", labels.title(workers), _step(picture, labels)))
     return [
         Heading(f"Samples of each {labels.worker}"),
         "The same latents each time, through the EMA of the generator's weights.",
@@ -99,7 +101,7 @@ def nearest(run: Run) -> list[Block]:
     if not run.nearest:
         return []
     shown = [
-        Shown(picture, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
+        CaptionedImage(picture, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
         for worker, picture in run.nearest.items()
     ]
     return [

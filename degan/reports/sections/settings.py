@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 
 from degan.reports.blocks import Block, Code, Files, Fold, Grid, Table
-from degan.reports.sections.loose import as_map
+from degan.reports.sections.tolerant import as_map
 from degan.storage.runs.folder import Run
 
 

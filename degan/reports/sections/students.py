@@ -9,7 +9,7 @@ from degan.reports.blocks import Block, Figure, Grid, Heading, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.sections.classes import confusion_table
-from degan.reports.sections.loose import as_list, as_map
+from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import percent, seconds, whole_or_short
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number

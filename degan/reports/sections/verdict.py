@@ -36,7 +36,8 @@ def advice(run: Run) -> list[Block]:
             for use in model_advice.uses(some)
         ]
 
-    first, notes = rows(dict(list(verdicts.items())[:SHOWN])), " ".join([*model_advice.notes(verdicts), *_earlier(run)])
+    first = rows(dict(list(verdicts.items())[:SHOWN]))
+    notes = " ".join([*model_advice.notes(verdicts), *_earlier(run)])
     blocks: list[Block] = [Table(head, first, sentence, notes, "verdict")] if first else [sentence, notes]
     if len(verdicts) > SHOWN:
         blocks.append(Fold(f"All {count(len(verdicts))} workers", [Table(head, rows(verdicts), css="verdict")]))
@@ -48,7 +49,8 @@ def summary(run: Run) -> list[Block]:
     if not run.verdicts:
         return []
     verdicts = _by_name(run)
-    sentence, first = verdict_text.sentence(verdicts), dict(list(verdicts.items())[:SHOWN])
+    sentence = verdict_text.sentence(verdicts)
+    first = dict(list(verdicts.items())[:SHOWN])
     if not any(verdict.overall for verdict in verdicts.values()):
         return [sentence]
 

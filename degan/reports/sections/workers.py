@@ -92,7 +92,8 @@ def _counter(key: str) -> Callable[[Worker], str]:
 
 def _of_metric(run: Run, name: str) -> Iterator[Column]:
     """The newest value; of the run's principal metric also the first, the best and the floor."""
-    kind, is_principal = metrics.kind_of(name), name == facts.principal(run)
+    kind = metrics.kind_of(name)
+    is_principal = name == facts.principal(run)
     classes = facts.newest(run, metrics.CLASSES) if kind.unit == "classes" else None
     # Metrics with the same display name differ in their number of samples.
     is_alone = sum(word(other) == kind.word for other in facts.measured(run)) == 1

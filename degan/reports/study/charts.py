@@ -63,7 +63,8 @@ def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_la
 
     parts = []
     for row, one in enumerate(effects):
-        y, x = row * ROW_HEIGHT + 25, x_at(one.difference)
+        y = row * ROW_HEIGHT + 25
+        x = x_at(one.difference)
         parts += [_labels(one.label, one.text, row), f'<path class="grid" d="M{MARGIN} {y}H{svg.WIDTH - MARGIN}"/>']
         parts.append(f'<path class="axis" d="M{x_at(0):.1f} {y - 8}v16"/>')
         if one.interval is None:

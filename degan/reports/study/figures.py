@@ -109,7 +109,9 @@ def curves(results: Results) -> list[Figure | Table]:
 
 def attendance(results: Results) -> Figure | Table:
     """The rounds in which each site trained."""
-    title, unit, last = "Attendance", results.settings.unit, results.last_step
+    title = "Attendance"
+    unit = results.settings.unit
+    last = results.last_step
     missing = results.why_missing("curves", "run.share_curves", lambda site: site.history)
     rows = []
     for site in results.counted:

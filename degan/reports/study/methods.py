@@ -64,7 +64,8 @@ def _participants(results: Results) -> Iterator[str]:
 
 
 def _training(results: Results) -> Iterator[str]:
-    settings, last = results.settings, results.last_step
+    settings = results.settings
+    last = results.last_step
     mode = settings.mode
     always = ("fraction", "weighting", "reduce") if type(mode) is Federated and not settings.has_epsilon else ()
     if isinstance(mode, Federated) and always:
@@ -131,7 +132,8 @@ def _plain(value: object) -> str:
 
 
 def _evaluation(results: Results) -> Iterator[str]:
-    settings, verdicts = results.settings, results.verdicts
+    settings = results.settings
+    verdicts = results.verdicts
     if protected_by(settings):
         yield "No metric was shared."
         return

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from degan.cli import report
-from degan.reports.matrix import MOST
+from degan.reports.matrix import MAX_SIZE
 from degan.storage.runs.folder import read_run
 from tests.degan.reports.reading import fields_of
 from tests.support.run_folders import Page, make_leader_based_run, make_run, round_line, write_lines
@@ -96,6 +96,6 @@ def test_the_classes_of_all_workers_fit_on_a_page(tmp_path, workers, classes):
     run = make_run(tmp_path / "run")
     (run / "shards.json").write_text(json.dumps({"classes": [f"n{c:07d}" for c in range(classes)], "counts": counts}))
     fields = fields_of(run, "Classes by worker")
-    assert min(workers * classes, MOST) <= len(fields) <= MOST * MOST
+    assert min(workers * classes, MAX_SIZE) <= len(fields) <= MAX_SIZE * MAX_SIZE
     # Neighbours that share a field are added up, so no sample is lost.
     assert sum(int(tip.rpartition(": ")[2].replace(",", "")) for tip in fields) == sum(map(sum, counts))
