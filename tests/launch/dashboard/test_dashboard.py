@@ -144,7 +144,7 @@ def test_a_page_that_is_slow_to_draw_has_its_state_at_once_and_its_charts_later(
     times = SimpleNamespace(monotonic=lambda: clock[0], thread_time=lambda: next(costs), time_ns=time.time_ns)
     monkeypatch.setattr(run_cache, "time", times)
     monkeypatch.setattr(run_cache, "LOOK_S", 1.0)
-    page = run_cache.Page(runs / "one")
+    page = run_cache.CachedPage(runs / "one")
     page.parts()
     append(runs / "one", 1010)
     clock[0] = 2.0
