@@ -144,9 +144,9 @@ def stop(target: str, log: Log) -> int:
         with _as_experiment(target):
             asked = remote.ask_to_stop(target)
         if not asked:
-            raise UsageError(f"no worker of {target} is at its node")
+            raise UsageError(f"no worker of {target} is connected, so there is nothing to stop; see degan status")
     elif not (any(folder.glob("w[0-9]*")) or (folder / METRICS).exists()):
-        raise UsageError(f"{folder} is not a run folder")
+        raise UsageError(f"{folder} is not a run folder; name the folder that has experiment.yaml")
     elif not _ask_here(folder) and not places.ask_to_stop(folder):
         raise UsageError(f"no worker of {folder} trains on this machine; give the experiment file with its nodes")
     log.show(_stop_message(folder))

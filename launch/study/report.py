@@ -102,8 +102,8 @@ def update(
     log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(
-            f"the sites' final models differ, and none has a majority ({votes}); a site whose model is wrong moves "
-            "its last checkpoint away and repeats its command, or you take it off peers.seats"
+            f"the sites' final models differ, and none has a majority ({votes}); ask a site with a wrong model to "
+            "move its last checkpoint away and repeat its command, or remove it from peers.seats"
         )
     if provenance.has_one_model(settings) and len(votes.seats) > 1:
         log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")

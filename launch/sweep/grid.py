@@ -40,7 +40,7 @@ def cells(grid: Sequence[str]) -> list[Cell]:
         raise UsageError(f"--grid {twice[0]}: given twice; put all its values in one list")
     count = math.prod(len(values) for _, values in axes)
     if count > MAX_RUNS:
-        raise UsageError(f"--grid: these are {count:,} runs, and a sweep has at most {MAX_RUNS:,}")
+        raise UsageError(f"--grid: expected at most {MAX_RUNS:,} runs, but the grid has {count:,}; list fewer values")
     # A short name is enough where it is unique: `parts` for `mode.parts`.
     last = Counter(key.rpartition(".")[2] for key in keys)
     short = [name if last[name := key.rpartition(".")[2]] == 1 else key for key in keys]
@@ -61,7 +61,7 @@ def _axis(text: str) -> tuple[str, list[str]]:
     if not equals or not key.strip() or not values or "" in values:
         raise UsageError(f"--grid {text}: expected KEY=VALUE,VALUE or KEY=FIRST..LAST, such as mode.parts=1,4")
     if repeated := [value for value, count in Counter(values).items() if count > 1]:
-        raise UsageError(f"--grid {text}: {repeated[0]} is listed twice")
+        raise UsageError(f"--grid {text}: {repeated[0]} is listed twice; list each value once")
     return key.strip(), values
 
 
@@ -84,5 +84,5 @@ def _counted(part: str) -> Iterator[str]:
         return
     first, last = int(ends[1]), int(ends[2])
     if not first <= last < first + MAX_RUNS:
-        raise UsageError(f"--grid: {part} is not a range of at most {MAX_RUNS:,} numbers, the lowest first")
+        raise UsageError(f"--grid: expected an ascending range of at most {MAX_RUNS:,} numbers, but got {part}")
     yield from map(str, range(first, last + 1))

@@ -153,7 +153,9 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
         check_agreement(before, base, folder)
         if before.run.steps != base.run.steps:
             # Runs that are finished are not touched again.
-            raise UsageError(f"run.steps: the runs in {folder} have {before.run.steps}; choose another --out")
+            raise UsageError(
+                f"run.steps: {base.run.steps}, but the runs in {folder} have {before.run.steps}; choose another --out"
+            )
     elif resume:
         raise UsageError(f"{folder} holds no sweep to resume; leave out --resume, or correct --out")
     elif folder.exists() and (not folder.is_dir() or any(path.name[0] != "." for path in folder.iterdir())):

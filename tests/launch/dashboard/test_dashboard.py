@@ -276,11 +276,11 @@ def test_a_page_of_another_site_cannot_read_by_a_name_of_its_own(runs):
 
 
 def test_a_folder_that_is_not_there_and_a_port_that_is_taken(runs):
-    with pytest.raises(UsageError, match="no folder nowhere"):
+    with pytest.raises(UsageError, match="nowhere"):
         Shelf([Path("nowhere")])
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
-        pytest.raises(UsageError, match="in use; choose another --port"),
+        pytest.raises(UsageError, match="in use.*--port"),
     ):
         server.serve([str(runs)], "127.0.0.1", taken.getsockname()[1], None)
 

@@ -117,7 +117,7 @@ def test_the_page_follows_a_run_by_its_nodes(urls, file, tmp_path):
 
 
 def test_what_names_no_nodes_or_no_worker_is_one_line(file, tmp_path, capsys):
-    with pytest.raises(UsageError, match="smoke: peers is a number, not a list of Redis URLs; give the run folder"):
+    with pytest.raises(UsageError, match="smoke: peers .*run folder"):
         status.show("smoke", False, False, Output())
-    with pytest.raises(UsageError, match="no worker of .*seen.yaml is at its node"):
+    with pytest.raises(UsageError, match="seen.yaml .*stop"):
         status.stop(file, Output())

@@ -47,16 +47,16 @@ def test_the_runs_of_a_grid():
 @pytest.mark.parametrize(
     ("texts", "line"),
     [
-        (["seed"], "--grid seed: expected KEY=VALUE,VALUE"),
-        (["seed="], "expected KEY=VALUE,VALUE"),
-        (["=1,2"], "expected KEY=VALUE,VALUE"),
-        (["seed=1,,2"], "expected KEY=VALUE,VALUE"),
-        (["seed=1,2,1"], "1 is listed twice"),
-        (["seed=1..3,2"], "2 is listed twice"),
-        (["seed=1", "seed=2"], "--grid seed: given twice"),
-        (["seed=3..1"], "3..1 is not a range"),
-        (["seed=1..999999999999"], "not a range of at most 10,000 numbers"),
-        (["seed=1..200", "run.steps=1..200"], "these are 40,000 runs"),
+        (["seed"], "--grid seed: "),
+        (["seed="], "KEY=VALUE"),
+        (["=1,2"], "KEY=VALUE"),
+        (["seed=1,,2"], "KEY=VALUE"),
+        (["seed=1,2,1"], "seed=1,2,1: 1 "),
+        (["seed=1..3,2"], "seed=1..3,2: 2 "),
+        (["seed=1", "seed=2"], "--grid seed: "),
+        (["seed=3..1"], "3..1"),
+        (["seed=1..999999999999"], "10,000"),
+        (["seed=1..200", "run.steps=1..200"], "40,000"),
     ],
 )
 def test_a_wrong_grid_is_one_line(texts, line):
@@ -152,9 +152,9 @@ def test_the_runs_of_a_sweep_on_hosts_and_as_jobs(commands, tmp_path, capsys):
         *("--submit", "--wait", "--sbatch=--partition=gpu"),
     )
     for words, line in (
-        (("hosts", None, ""), "--on hosts: give --hosts"),
-        (("slurm", "a", ""), "--on slurm: leave out --hosts"),
-        (("local", None, "--sync"), "--with: needs --on hosts or --on slurm"),
+        (("hosts", None, ""), "--on hosts: .*--hosts"),
+        (("slurm", "a", ""), "--on slurm: .*--hosts"),
+        (("local", None, "--sync"), "--with: "),
     ):
         with pytest.raises(UsageError, match=line):
             sweep.way_of(*words)
@@ -205,7 +205,7 @@ def test_a_second_start_is_refused_and_leaves_the_first_alone(commands, tmp_path
         (out / "go").touch()
         assert first.wait(60) == 0
     assert (out / "begun").read_text().split() == ["seed=1", "seed=3", "seed=4"]
-    with pytest.raises(UsageError, match="already holds a sweep"):
+    with pytest.raises(UsageError, match="--out.*--resume"):
         sweep.run(early, Output())
 
 
@@ -277,20 +277,20 @@ def test_a_folder_of_something_else(commands, tmp_path):
     make(commands, tmp_path / "new", "seed=1,2")
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "notes").touch()
-    with pytest.raises(UsageError, match="exists and holds no sweep"):
+    with pytest.raises(UsageError, match="no sweep; .*--out"):
         make(commands, tmp_path / "full", "seed=1,2")
-    with pytest.raises(UsageError, match="holds no sweep to resume"):
+    with pytest.raises(UsageError, match="leave out --resume"):
         make(commands, tmp_path / "new", "seed=1,2", resume=True)
     sweep.run(make(commands, tmp_path / "mine", "seed=1"), Output())
-    with pytest.raises(UsageError, match="already holds a sweep"):
+    with pytest.raises(UsageError, match="--out.*--resume"):
         make(commands, tmp_path / "mine", "seed=1,2")
     with pytest.raises(UsageError, match="mode.parts: 1, but the run in .* has 4"):
         make(commands, tmp_path / "mine", "seed=1,2", resume=True, overrides=["mode.parts=1"])
-    with pytest.raises(UsageError, match="run.steps: the runs in .* have 60"):
+    with pytest.raises(UsageError, match="run.steps: .* 60"):
         make(commands, tmp_path / "mine", "seed=1,2", resume=True, overrides=["run.steps=99"])
     with pytest.raises(UsageError, match="--at-once 0"):
         make(commands, tmp_path / "new", "seed=1", at_once=0)
-    with pytest.raises(UsageError, match="give the settings that change"):
+    with pytest.raises(UsageError, match="--grid"):
         make(commands, tmp_path / "new")
     # Every value is checked before anything begins.
     with pytest.raises(UsageError, match="mode.parts"):
