@@ -94,6 +94,12 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         own -= set(self.validation)
         return own.union(self.inherited, (self.pixels[content] for content in own if content in self.pixels))
 
+    @property
+    def used(self) -> set[str]:
+        """`trained`, and the samples on which the best round was chosen."""
+        validated = [*self.validation, *(self.pixels[one] for one in self.validation if one in self.pixels)]
+        return self.trained.union(validated)
+
     def known_as(self, contents: Sequence[str], known: Collection[str]) -> list[str]:
         """These contents of its samples, but the pixels of a sample that is `known` only by them."""
         return [self.pixels[one] if one not in known and self.pixels.get(one) in known else one for one in contents]
@@ -141,7 +147,7 @@ def inherited(data: Data, before: History | None) -> list[str]:
     """
     if before is not None or data.is_external or not (folder := _ancestor(data)):
         return [] if before is None or data.is_external else before.inherited
-    homes = (Path(folder), *_run_of(Path(folder)).glob("w[0-9]*"))
+    homes = (Path(folder), *run_of(Path(folder)).glob("w[0-9]*"))
     return sorted({content for home in homes if (one := _read(home / FILE)) for content in one.trained})
 
 
@@ -158,7 +164,7 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
     """The classes of a run that has checkpoints, but is older than any record of its data; None for another run."""
     if not isinstance(data, RunData) or not data.history:
         return None
-    run = _run_of(Path(data.history))
+    run = run_of(Path(data.history))
     workers = "w[0-9]*" if run == Path(data.history) else Path(data.history).name
     if (run / _SITES).exists():  # The organiser of a study has a model, and has read no data.
         return None
@@ -243,7 +249,8 @@ def _ancestor(data: Data) -> str:
     return str(above[0] if above else path)
 
 
-def _run_of(folder: Path) -> Path:
+def run_of(folder: Path) -> Path:
+    """The run folder, given itself or one of its workers' folders."""
     return folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
 
 

@@ -22,7 +22,7 @@ from degan.settings.schema.data import Data
 
 def with_part(whole: DataSet, data: Data) -> DataSet:
     """The dataset with the validation part that `data.validation` asks for, unless it has one of its own."""
-    if whole.valid is not None or not data.validation or data.is_external:
+    if whole.valid is not None or not data.validation:
         return whole
 
     train = whole.read("train")

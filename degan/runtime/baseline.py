@@ -125,7 +125,8 @@ class Judge:
         of_sums = self._discriminants(network) if self.settings.is_discriminant else {}
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
         reason = NO_TEST if together is None else comparison.unfit(together, "together")
-        if reason and not self.settings.data.site_roots and not self.settings.run.personal:
+        run = self.settings.run
+        if reason and not (self.settings.data.site_roots or run.personal or run.cross_test):
             return self._none(reason)
 
         try:

@@ -113,6 +113,11 @@ def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
     return digest.hexdigest()[:32]
 
 
+def weights_digest(settings: Experiment, learner: Learner) -> str:
+    """The digest by which marks and reports name the learner's model."""
+    return _digest(settings, learner.state(_sizes(learner))[0])
+
+
 def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
     """For `mark`: the learner's model as it may leave; empty where noise keeps it here. `saved` is as of `give`."""
     state = state_to_send(settings, learner, _sizes(learner), saved)
@@ -498,4 +503,4 @@ class Watch:
 
     def _look(self) -> dict[int, str]:
         found = _seated(self._settings, _fitting(self._bus, self._settings))
-        return {worker: one.incarnation for worker, one in found.items()}
+        return {worker: one.incarnation for worker, one in found.items() if worker < self._settings.workers}

@@ -94,7 +94,7 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
     is_script = code_option.is_script(arguments.code)
     if is_script and arguments.number is None and environment.is_under_torchrun():
         raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
-    number, source = worker_number(arguments.number, settings.workers, os.environ, platform.node())
+    number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     console.belong_to(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
     console.adopt(out / f"w{number}")
@@ -102,7 +102,7 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
         console.log(f"this is worker {number}, from {source}")
     if arguments.config is None and file is not None:
         console.log(f"the experiment is that of {file}")
-    for line in [] if is_script else size_warnings(settings.workers, os.environ):
+    for line in [] if is_script else size_warnings(settings.places, os.environ):
         console.warn(line)
 
     # Under torchrun only rank 0 shows it.

@@ -58,7 +58,7 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
     findings = [_settings(settings, file), data, networks, device_check.finding(settings, source)]
 
     nodes = _check_nodes(settings, needs)
-    here = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.workers
+    here = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.places
     if not nodes:
         findings.append(_local_redis())
     elif not here:
@@ -135,7 +135,7 @@ def _local_redis() -> Finding:
 
 def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
     mode = settings.mode.__struct_config__.tag
-    where = f"{settings.workers} local workers" if isinstance(settings.peers, int) else f"{settings.workers} workers"
+    where = f"{settings.places} local workers" if isinstance(settings.peers, int) else f"{settings.places} workers"
     return Finding(
         "settings", OK, printable(f"{degan.settings.find_experiment(file)}: {settings.name}, {where}, {mode}")
     )

@@ -35,7 +35,7 @@ def script(environment: Mapping[str, str], settings: Experiment) -> Faults:
         UsageError: the script cannot be read; names the item.
     """
     try:
-        return Faults.parse(environment.get(VARIABLE, ""), settings.workers)
+        return Faults.parse(environment.get(VARIABLE, ""), settings.places)
     except SetupError as error:
         raise UsageError(str(error)) from None
 

@@ -66,7 +66,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
         log.warn(f"warning: {held_out.ONE_SHARD}")
     with lock.held(folder, log.warn):
         with _on_one_redis(settings) as file, _warnings_shown():
-            workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.workers)]
+            workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.places)]
             board = Board(RunFolder(folder), workers, settings.run.steps, settings)
             with table.display(board, log, PLAIN_EVERY_S) as display:
                 for worker in workers:
@@ -206,7 +206,7 @@ def _on_one_redis(settings: Experiment) -> Iterator[Path]:
         raise UsageError("workers that are threads need fakeredis: pip install 'degan[local]'") from None
     values = dict(degan.settings.parse(degan.settings.dump(settings)))
     with serving() as port:
-        peers = [f"redis://{HOST}:{port}"] * settings.workers
+        peers = [f"redis://{HOST}:{port}"] * settings.places
         with file_of(degan.settings.build(values | {"peers": peers})) as file:
             yield file
 

@@ -19,8 +19,9 @@ from degan.runtime.guarantee import releases_of
 from degan.storage.artifacts.checkpoints import SEATS, Checkpoints, check_same_data, check_same_experiment, read
 from degan.storage.runs import attendance
 from degan.storage.runs.outgoing import has_noise
-from degan.worker import capacity, home, site_check, site_report, trackers, verdict
+from degan.worker import capacity, home, model_testing, site_check, site_report, trackers, verdict
 from degan.worker.console import Console
+from degan.worker.evaluating_site import EvaluatingSite
 from degan.worker.faults import FaultInjector, script
 from degan.worker.isolation import AwaitedError
 from degan.worker.loop import Loop
@@ -31,6 +32,8 @@ from degan.worker.rehearse import rehearse
 from degan.worker.setup import Setup
 from peers.chaos.faults import Plan
 from peers.errors import BusError, DisagreementError, DuplicateError, LeaseExpiredError, PeersError, SetupError
+
+FEATURES = "model (sha256 of the features)"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +78,7 @@ class Incarnation:
         at_start(settings, log, releases=releases_of(settings, setup.learner))
         site_check.conclude(setup.found, log)
         self._private_site(setup, is_dry=True)
-        who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.workers}")
+        who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.places}")
         log(
             f"{who}: {len(setup.shard):,} samples, "
             f"{setup.learner.size:,} parameters, device {setup.learner.device}; nothing was started"
@@ -97,6 +100,8 @@ class Incarnation:
         """
         settings, log = self.settings, self.console.log
         setup, faults = self._set_up()
+        if settings.data.is_test_only:
+            return self._test_only(setup)
         if self.worker == 0:
             # One worker is enough: the figures are of all.
             setup.privacy = at_start(settings, log, releases=releases_of(settings, setup.learner))
@@ -159,11 +164,52 @@ class Incarnation:
                     f"those of the earlier data; {fix}"
                 )
             else:
-                (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
-            if settings.run.share_verdict and not loop.has_left:
+                has_lone_models = settings.run.cross_test and not loop.has_left
+                exchange = model_testing.around_verdict(setup, self.folder, step, self.console, self._is_stopped)
+                with exchange if has_lone_models else contextlib.nullcontext():
+                    (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
+            if (settings.run.share_verdict or settings.run.cross_test) and not loop.has_left:
                 # The verdict may take hours, so the first report has not waited for it.
                 site_report.leave(setup, self.out, step, self.console.warn)
             return 0
+
+    def _test_only(self, setup: Setup) -> int | None:
+        """As `live`, for a worker that does not train."""
+        if self.may_take_over:
+            home.take_over(self.folder, self.worker, self.console.log)
+        if self.resume is None:
+            self._resumable(Checkpoints(self.folder / "checkpoints", keep=1), setup)
+
+        site = EvaluatingSite(setup, self.out, self.console, self._is_stopped, self._test_setup)
+        self.signals.install(is_site=self.settings.security.study is not None)
+        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup):
+            self.signals.has_begun = True
+            try:
+                step = site.test(self.may_take_over)
+            except StopRequestedError as error:
+                self.console.log(f"stopped while waiting for the final model: {error}")
+                self.console.record("stopped")
+                return 0
+            except SetupError as error:
+                raise UsageError(str(error)) from None
+            except PeersError as error:
+                return self._after_losing_peers(error)
+            self.console.record("finished")
+            site_report.leave(site.setup, self.out, step, self.console.warn)
+            return 0
+
+    def _test_setup(self) -> Setup:
+        """Reads the data itself: the launcher's reading may be a training worker's, and precedes their records."""
+        setup = Setup.build(self.settings, self.worker, origin=self.origin._replace(data=None))
+        if self.settings.has_epsilon:
+            # This loads scipy, which other runs do not need.
+            from degan.runtime.private_rounds import recipe_of
+
+            setup.facts[FEATURES] = recipe_of(self.settings, setup.learner).digest
+        return setup
+
+    def _is_stopped(self) -> bool:
+        return self.signals.is_leaving or self.signals.is_together
 
     @contextlib.contextmanager
     def _reporting_failure(self, setup: Setup) -> Iterator[None]:
@@ -180,8 +226,12 @@ class Incarnation:
         """The worker's data and networks, and the faults that it is to inject."""
         trackers.check(self.settings)
         faults = script(os.environ, self.settings).for_worker(self.worker)
-        setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
-        for line in [*setup.found.lines(), *held_out.check(self.settings, setup.found)]:
+        if self.settings.data.is_test_only:
+            setup, warnings = self._test_setup(), []
+        else:
+            setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
+            warnings = held_out.check(self.settings, setup.found)
+        for line in [*setup.found.lines(), *warnings]:
             self.console.log(line)
         # A fork has its data from the launcher's preparation, which has looked at the memory for all workers.
         if self.is_first and self.origin.data is None:
@@ -191,7 +241,7 @@ class Incarnation:
 
     def _private_site(self, setup: Setup, is_dry: bool = False) -> object:
         """As `Context.site`. Raises UsageError: the budget is not enough for a new run, or as `Site`."""
-        if not self.settings.has_epsilon:
+        if not self.settings.has_epsilon or self.settings.data.is_test_only:
             return None
         # These load scipy, which other runs do not need.
         from degan.research.privacy.site import Site
@@ -199,7 +249,7 @@ class Incarnation:
 
         recipe = recipe_of(self.settings, setup.learner)
         site = Site(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history)
-        setup.facts["model (sha256 of the features)"] = recipe.digest
+        setup.facts[FEATURES] = recipe.digest
         for line in site.lines():
             self.console.log(line)
         if not any(self.folder.glob("checkpoints/[0-9]*")):
@@ -221,7 +271,7 @@ class Incarnation:
             home=self.folder,
             evaluator=setup.evaluator,
             shard=setup.shard,
-            is_leaving=lambda: self.signals.is_leaving or self.signals.is_together,
+            is_leaving=self._is_stopped,
             tell=progress.tell,
         )
 

@@ -28,6 +28,7 @@ from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.class_grid import class_grid
 from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
+from degan.storage.runs.folds import POOLED
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
 from degan.training.names import CLASSIFIER, MODEL
@@ -251,6 +252,8 @@ class Monitor:
 
     def _write_metrics(self, step: int, metrics: list[Metric]) -> None:
         chosen = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
+        if self._settings.data.folds:
+            chosen[POOLED] = self._setup.found.in_folds
         for metric in metrics:
             name, seconds, drawn = plain(metric.name), round(metric.seconds, 3), self._setup.shard.drawn
             self._journal.metric(

@@ -36,7 +36,7 @@ from degan.utils.logs import Log, Piped, Screen
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
 from degan.worker.rehearse import rehearse
-from degan.worker.setup import DataSet, check_fit, read
+from degan.worker.setup import DataSet, check_fit, learner_of, read
 
 DOWNLOADED = ("mnist", "fashion-mnist", "cifar10")
 
@@ -142,23 +142,32 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
 
     sites = []
     for worker in range(len(settings.data.site_roots) or 1):
-        sites.append(data := read(settings.at_site(worker)))
-        log.show("\n".join([*data.found.lines(), *held_out.check(settings, data.found)]))
+        of_site = settings.at_site(worker)
+        sites.append(data := read(of_site))
+        warnings = [] if of_site.data.is_test_only else held_out.check(settings, data.found)
+        log.show("\n".join([*data.found.lines(), *warnings]))
+        if of_site.data.is_outside and not settings.run.evaluate_only and data.found.classes != sites[0].found.classes:
+            raise DataError(
+                f"run.test_sites: worker {worker} has other classes than worker 0; declare those of all sites in "
+                "data.classes"
+            )
     if len({str(sorted(site.found.scales.items())) for site in sites if site.found.scales}) > 1:
         log.warn(
             "data: warning: the sites scale their images by different ranges, and a model records only that of its "
             "worker; declare data.window for one range, or predict with each site's own --worker"
         )
-    if held_out.has_one_shard(settings):
+    if held_out.has_one_shard(settings) and not settings.run.evaluate_only:
         log.show(f"data: warning: {held_out.ONE_SHARD}")
-    capacity.check(settings, settings.workers, check_fit(settings, data.source))
+    capacity.check(settings, settings.places, check_fit(settings, data.source))
     if settings.init_from:
-        build.of_source(settings, data.source, 0, torch.device("cpu"), log.show)
+        learner_of(settings, data.source, data.found, 0, torch.device("cpu"), log.show)
     return sites
 
 
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     """Try the user's functions on the first worker's device, as a worker does that is no fork."""
+    if settings.data.is_test_only:
+        return
     device = pick_device(settings.device, 0)
     make_current(device)
     learner = build.of_source(settings, source, 0, device)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import torch
 
@@ -53,6 +54,7 @@ from degan.training.random_generators import TURN, OwnGenerator, seeded
 from degan.training.schedule import share
 from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import seed_libraries, spawn_seed
+from degan.worker import given_model
 from degan.worker.process import inherited
 from degan.worker.process.origin import OWN_PROCESS, Origin
 
@@ -67,7 +69,7 @@ class DataSet(NamedTuple):
 
     Attributes:
         found: the record of what was found.
-        source: the training part.
+        source: the training part; the test part of a worker that only tests.
         generators: the random generators in the process, where it has run own code.
         history, changes, valid: as of `degan.data.data_set.DataSet`.
     """
@@ -83,7 +85,8 @@ class DataSet(NamedTuple):
 def read(settings: Experiment) -> DataSet:
     """Read the data. Raises UsageError: the data is missing or not readable."""
     whole = dataset(settings.data)
-    found, source = whole.record(settings.data.name), whole.read("train").resized(settings.image_size)
+    found = whole.record(settings.data.name)
+    source = whole.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_own_code = _has_own_networks(settings) or settings.data.name == "own"
     generators = inherited.generators() if has_own_code else ()
     valid = None if whole.valid is None else whole.valid.resized(settings.image_size)
@@ -107,6 +110,17 @@ def check_fit(settings: Experiment, source: Source) -> int:
         networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
     keep_local.check(settings, networks)
     return sum(map(count, networks.values()))
+
+
+def learner_of(
+    settings: Experiment, source: Source, found: Found, worker: int, device: torch.device, log: Callable[[str], None]
+) -> GradientLearner:
+    """The learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
+    if not settings.run.evaluate_only:
+        return build.of_source(settings, source, worker, device, log)
+    learner = build.of_source(msgspec.structs.replace(settings, init_from=None), source, worker, device, log)
+    log(f"the model to evaluate: {given_model.load(learner, settings, source, found)}")
+    return learner
 
 
 @dataclass
@@ -159,22 +173,24 @@ class Setup:
             found, source, generators, history, changes, valid = origin.data or read(settings)
         if in_turn:
             source = copy.copy(source)
-        parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
+        parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
         _check_classes(settings, source, parts)
+        trains = not settings.data.is_test_only
         # With a known order of batches a resume would repeat an update, in a sum with other sites.
         order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
         shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size)
-        if len(shard) < settings.data.batch_size:
+        if trains and len(shard) < settings.data.batch_size:
             log.info(
                 "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size
             )
         log.info("starting: building the networks")
-        learner = build.of_source(settings, source, worker, device, log.info)
-        with seeded(settings.seed) if in_turn else contextlib.nullcontext():
-            learner.adapt_to(shard)
+        learner = learner_of(settings, source, found, worker, device, log.info)
+        if trains:
+            with seeded(settings.seed) if in_turn else contextlib.nullcontext():
+                learner.adapt_to(shard)
         learner.samples = len(shard)
         evaluator = evaluator_of(settings, inception, device, source, valid, generators or ())
-        if origin.data is None:
+        if trains and origin.data is None:
             # For a fork the launcher has done this.
             with seeded(settings.seed):
                 check_task(learner, shard, evaluator)
@@ -202,7 +218,7 @@ class Setup:
         counts = class_counts(source.labels, parts, len(source.classes)).tolist()
         if isinstance(settings.data.split, Own):
             # Only the other hosts know their own shards.
-            counts = [row if number == worker else [] for number, row in enumerate(counts)]
+            counts = [row if number == worker and trains else [] for number, row in enumerate(counts)]
 
         def sample_reals(wanted: int) -> torch.Tensor:
             random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
@@ -220,7 +236,7 @@ class Setup:
             counts=counts,
             facts=_facts(settings, found, source, learner, shared_classes),
             found=found,
-            sample_reals=sample_reals if is_drawable(source.sample_shape) else None,
+            sample_reals=sample_reals if trains and is_drawable(source.sample_shape) else None,
             origin=origin,
             generators=generators,
             history=history,

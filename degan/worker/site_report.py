@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from degan.runtime import connect, final_model
-from degan.storage.runs import attendance, choice, outgoing, provenance, verdict
+from degan.storage.runs import attendance, choice, model_tests, outgoing, provenance, verdict
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import number, whole
@@ -88,4 +88,11 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         verdict=found.as_shared() if found else None,
         history=details.history(step),
         by_class=details.by_class(step, found),
+        tests=_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
     )
+
+
+def _tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
+    """Only those that were made beside the present model, on the present data."""
+    tests = model_tests.read(home, setup.found.digest)
+    return tests if tests and tests[0].weights == final_model.weights_digest(setup.settings, setup.learner) else []

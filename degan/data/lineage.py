@@ -1,0 +1,125 @@
+"""The runs on this machine that produced the weights of `init_from`, and the samples that they used.
+
+A model file names no samples, and a study's organiser has none. So a site looks for the run itself: the one with a
+checkpoint that equals the file. It searches the run folder that contains the file, the folders beside the current
+run, and `data.earlier_runs`. If that run was a warm start too, the search continues with its initial weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+import degan.settings
+from degan.data import history
+from degan.data.history import History
+from degan.errors import UsageError
+from degan.settings.loading import FILE
+from degan.settings.schema.data import Data, RunData
+from degan.utils.paths import expand
+
+_MODEL = "model.safetensors"
+# The weights below a run folder: checkpoints, lone and personal models, and students.
+_IN_RUN = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
+# The same below a worker's folder, its checkpoints, and one checkpoint.
+_BELOW_RUN = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
+
+
+class Lineage(NamedTuple):
+    """The histories of all workers of some runs."""
+
+    histories: list[History]
+
+    @property
+    def used(self) -> set[str]:
+        """The digests of the samples on which these runs trained or validated."""
+        return set().union(*(one.used for one in self.histories))
+
+
+def of_initial_weights(data: Data) -> Lineage:
+    """The runs that produced `init_from`; none where they are not found. Raises UsageError: a record is damaged."""
+    if not isinstance(data, RunData) or not data.ancestor:
+        return Lineage([])
+    listed = _listed(data)
+    beside = _run_folders(history.run_of(Path(data.history).absolute()).parent.glob("*")) if data.history else []
+
+    runs: list[Path] = []
+    pending = [expand(data.ancestor, "init_from").absolute()]
+    while pending:
+        weights = pending.pop()
+        if runs and not weights.exists():
+            # The initial weights of an ancestor are gone, so any listed run may have produced them.
+            found = listed
+        else:
+            candidates = [*_run_folders([weights, *weights.parents[:4]]), *beside, *listed]
+            files = [weights] if weights.is_file() else _files(weights, (*_IN_RUN, *_BELOW_RUN))
+            found = [run for run in dict.fromkeys(candidates) if _has_any(run, files)]
+        for run in found:
+            if run not in runs:
+                runs.append(run)
+                pending += _initial_weights(run)
+    return _of_runs(runs)
+
+
+def of_listed_runs(data: Data) -> Lineage:
+    """All of `data.earlier_runs`. Raises UsageError: a record is damaged."""
+    return _of_runs(_listed(data))
+
+
+def _listed(data: Data) -> list[Path]:
+    paths = [expand(one, "data.earlier_runs").absolute() for one in data.earlier_runs]
+    for path in paths:
+        if not path.is_dir():
+            raise UsageError(f"data.earlier_runs: expected run folders, but {path} is not a folder; correct the path")
+    return _run_folders(map(history.run_of, paths))
+
+
+def _of_runs(runs: Iterable[Path]) -> Lineage:
+    return Lineage([one for run in runs for home in sorted(run.glob("w[0-9]*")) if (one := history.of_home(home))])
+
+
+def _run_folders(paths: Iterable[Path]) -> list[Path]:
+    return [path for path in paths if _files(path, [f"w[0-9]*/{history.FILE}"])]
+
+
+def _files(folder: Path, patterns: Sequence[str]) -> list[Path]:
+    """An unreadable folder has no files; it may belong to another user."""
+    with contextlib.suppress(OSError):
+        return sorted(file for pattern in patterns for file in folder.glob(pattern))
+    return []
+
+
+def _initial_weights(run: Path) -> list[Path]:
+    """The run's `init_from`, if it has one."""
+    with contextlib.suppress(OSError, UsageError, UnicodeError, AttributeError):
+        if given := degan.settings.parse((run / FILE).read_text(encoding="utf-8")).get("init_from"):
+            return [expand(str(given), "init_from").absolute()]
+    return []
+
+
+def _has_any(run: Path, files: Sequence[Path]) -> bool:
+    return any(_is_same_model(stored, file) for stored in _files(run, _IN_RUN) for file in files)
+
+
+def _is_same_model(stored: Path, file: Path) -> bool:
+    """Whether the file has all floating-point tensors of a checkpoint; an export drops their network's prefix."""
+    if stored == file:
+        return True
+    try:
+        with safe_open(stored, "pt") as ours, safe_open(file, "pt") as theirs:
+            names, compared = set(theirs.keys()), 0
+            for name in ours.keys():  # noqa: SIM118
+                if not (tensor := ours.get_tensor(name)).is_floating_point():
+                    continue
+                other = name if name in names else name.partition(".")[2]
+                if other not in names or not torch.equal(tensor, theirs.get_tensor(other).to(tensor.dtype)):
+                    return False
+                compared += 1
+            return compared > 0
+    except (OSError, SafetensorError):
+        return False

@@ -1,0 +1,123 @@
+"""All samples of a dataset as one part, with a digest of each. Folds and test-only sites divide it in their own way."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection, Sequence
+
+import msgspec
+import numpy as np
+
+from degan import user_code
+from degan.data import history, overlap
+from degan.data.base import Content, Source, sha256_of
+from degan.data.custom.division import can_have_copies
+from degan.data.custom.raw_contents import contents_of
+from degan.data.data_set import DIGEST_DIGITS, DataSet
+from degan.data.history import Entry, History
+from degan.settings.schema.data import OF_SITES, Data, RunData
+
+Reader = Callable[[Data], DataSet]
+
+# The number of samples that are read twice to detect random augmentation.
+_PROBES = 16
+
+
+@dataclasses.dataclass(frozen=True)
+class Pool:
+    """The training part of one reading.
+
+    Attributes:
+        record: its history, without test entries. None for a built-in dataset and for items that cannot be hashed.
+        is_random: whether a sample changes between reads, so that its digest does not identify it.
+    """
+
+    whole: DataSet
+    source: Source
+    record: History | None
+    is_random: bool
+
+    @classmethod
+    def of_all_parts(cls, read: Reader, data: Data) -> Pool:
+        """Pool the training, validation and test parts of a site's data. Raises UsageError as `read` does."""
+        return cls.of_training_part(read(RunData(**msgspec.structs.asdict(data) | {"external": True})), data)
+
+    @classmethod
+    def of_training_part(cls, whole: DataSet, data: Data) -> Pool:
+        source, record = whole.read("train"), whole.history
+        if record is not None:
+            entries = [entry for entry in record.entries if not entry.is_test]
+            record = msgspec.structs.replace(record, entries=entries, removed=[])
+        elif data.name in OF_SITES and (contents := _digests(source, range(len(source)))) is not None:
+            entries = [Entry(content, content, 0, False) for content in contents]
+            record = History(digests=("",), classes=source.classes, channels=0, scales={}, entries=entries)
+        return cls(whole, source, record, data.name == "own" and _is_random(source))
+
+    @property
+    def contents(self) -> list[str]:
+        """The digest of each sample; its index where there is no record."""
+        count = len(self.source)
+        return list(map(str, range(count))) if self.record is None else self.record.training_contents(count)
+
+    def is_among(self, known: Collection[str]) -> np.ndarray:
+        """Whether each sample, or a copy of its pixels, is among these digests: bool `(n,)`."""
+        if self.record is None:
+            return np.zeros(len(self.source), bool)
+        return np.array([content in known for content in self.record.known_as(self.contents, known)], bool)
+
+    def patients(self, joins_copies: bool = True) -> np.ndarray:
+        """int64 `(n,)` from 0, equal for the samples of one patient or volume, and for copies of one sample."""
+        source, contents = self.source, self.contents
+        # The writers of LEAF and the users of MovieLens are in every part.
+        has_groups = source.groups is not None and source.people is None
+        numbers = np.asarray(source.groups).tolist() if has_groups else range(len(source))
+        names = [b"%d" % number for number in numbers]
+        if joins_copies and can_have_copies(contents):
+            names = overlap.joined(names, contents, set(names) if has_groups else ())
+        return np.unique(names, return_inverse=True)[1]
+
+    def divided(
+        self, data: Data, train: Source, is_train: np.ndarray, is_test: np.ndarray, seen: Collection[str], parts: str
+    ) -> DataSet:
+        """The dataset with new parts and their history. A sample in neither part is left out.
+
+        Args:
+            train: the samples of `is_train`.
+            seen: the digests of the samples that the initial weights were trained on.
+            parts: how the parts were chosen, for the user.
+        """
+        whole, test = self.whole, self.source.subset(np.flatnonzero(is_test))
+
+        def content() -> Content:
+            return [*(self.source.content() if whole.content is None else whole.content()), is_train, is_test]
+
+        record, changes = self.record, ""
+        if record is not None:
+            # The slices of a volume in an archive share one entry.
+            stride = len(self.source) // len(record.entries)
+            marked = zip(record.entries, is_train[::stride].tolist(), is_test[::stride].tolist(), strict=True)
+            entries = [entry._replace(is_test=tested) for entry, trained, tested in marked if trained or tested]
+            digests = (sha256_of(content())[:DIGEST_DIGITS],)
+            record = msgspec.structs.replace(record, digests=digests, entries=entries, inherited=sorted(seen))
+            before = history.of_run(data)
+            matches = history.match(before, [one.name for one in entries], [one.content for one in entries])
+            record, changes = history.continued(before, record, matches)
+        return dataclasses.replace(
+            whole,
+            read=lambda part: train if part == "train" else test,
+            parts=parts,
+            content=content,
+            history=record,
+            changes=changes,
+        )
+
+
+def _digests(source: Source, indices: Sequence[int]) -> list[str] | None:
+    return contents_of((source.items([index])[0] for index in indices), len(indices))
+
+
+def _is_random(source: Source) -> bool:
+    probes = np.linspace(0, len(source) - 1, _PROBES).astype(int).tolist()
+    with user_code.same_numbers():
+        digests = _digests(source, probes * 2)
+    return digests is not None and digests[:_PROBES] != digests[_PROBES:]

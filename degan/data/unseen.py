@@ -1,0 +1,101 @@
+"""The data of a site that only tests: all of it is test data, except what the model has seen.
+
+A sample is left out if the model was trained or validated on it, on a copy of it, or on another sample of its patient.
+The records of earlier runs decide (`degan.data.lineage`). A site that has no record of the model refuses to test it,
+unless `run.test_sites` declares that the model has never seen this site's data.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from degan.data import history, lineage
+from degan.data.data_set import DataSet
+from degan.data.dataset_summary import LeftOut
+from degan.data.history import History
+from degan.data.pool import Pool, Reader
+from degan.errors import DataError
+from degan.settings.schema.data import Data, RunData
+
+# The reason in `LeftOut`.
+SEEN = "samples of patients that the model was trained or validated on"
+
+# A custom dataset must still have this share of a run's training samples. With fewer its preprocessing has probably
+# changed, and the digests no longer identify the others.
+_LEAST_RECOGNISED = 0.9
+_DECLARE = "if the model has never seen this site's data, list the site in run.test_sites"
+
+
+def as_test_part(read: Reader, data: Data) -> DataSet:
+    """The dataset with an empty training part. Raises UsageError: it is unreadable, or no sample is known to be new."""
+    assert isinstance(data, RunData)
+    pool = Pool.of_all_parts(read, data)
+    runs = lineage.of_initial_weights(data)
+    if not data.is_outside:
+        if not any(_is_recognised(pool, one, data) for one in runs.histories):
+            runs = lineage.Lineage([*runs.histories, *lineage.of_listed_runs(data).histories])
+        _check_recognised(pool, runs, data)
+
+    before = history.of_run(data)
+    seen = runs.used.union(before.inherited if before else (), *_of_other_workers(Path(data.history)))
+    is_seen = pool.is_among(seen)
+    if pool.is_random and (is_seen.any() or not data.is_outside and seen):
+        raise DataError(
+            "your dataset changes its samples at random, so degan cannot recognise those that the model was trained "
+            "on; remove the augmentation for this evaluation, or give the site's test samples alone and list it in "
+            "run.test_sites"
+        )
+    patients = pool.patients()
+    is_test = ~np.isin(patients, patients[is_seen])
+    if not is_test.any():
+        raise DataError(
+            f"data.root: expected samples that are new to the model, but it has seen the patients of all "
+            f"{len(is_test):,}; name other data"
+        )
+
+    nothing = np.zeros_like(is_test)
+    parts = "this site does not train; all samples that the model has not seen are test samples"
+    whole = pool.divided(data, pool.source.subset(np.flatnonzero(nothing)), nothing, is_test, seen, parts)
+    if is_test.all():
+        return whole
+    left_out = LeftOut(whole.left_out)
+    left_out.add(SEEN, *(f"sample {index}" for index in np.flatnonzero(~is_test).tolist()))
+    return dataclasses.replace(whole, left_out=left_out)
+
+
+def _of_other_workers(home: Path) -> list[set[str]]:
+    """The samples on which the other workers of this run folder train, in case they share some with this one."""
+    others = [one for one in history.run_of(home).glob("w[0-9]*") if one != home] if home.name else []
+    return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.of_home, others) if one]
+
+
+def _is_recognised(pool: Pool, earlier: History, data: Data) -> bool:
+    """Whether a worker of an earlier run has read this site's data."""
+    if pool.record is None:
+        return False
+    entries = [entry for entry in earlier.entries if not entry.is_test] or earlier.entries
+    present = {*pool.contents, *pool.record.pixels.values()}
+    found = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
+    return found > 0 and (data.name != "own" or found >= _LEAST_RECOGNISED * len(entries))
+
+
+def _check_recognised(pool: Pool, runs: lineage.Lineage, data: Data) -> None:
+    if pool.record is None:
+        raise DataError(
+            "init_from: degan cannot tell which samples this model was trained on, because the items of your dataset "
+            f"are too large or of a type that it cannot hash; {_DECLARE}"
+        )
+    if not runs.histories:
+        raise DataError(
+            "init_from: this site has no record of the samples that this model was trained on; name its run folder "
+            f"at this site by --set data.earlier_runs=[DIR], or, {_DECLARE}"
+        )
+    if not any(_is_recognised(pool, one, data) for one in runs.histories):
+        raise DataError(
+            "init_from: this site's data does not contain the samples that the model's run has recorded, so degan "
+            f"cannot tell which are new; use the data and the preprocessing of that run, or, {_DECLARE}"
+        )

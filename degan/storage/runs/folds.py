@@ -1,0 +1,166 @@
+"""The runs of a grid over `data.fold` as one result, without I/O.
+
+The mean over the folds is weighted by their test cases, so a mean over cases, such as the accuracy, equals that of the
+pooled out-of-fold predictions. It has no confidence interval: the folds share training data, so their variance has no
+unbiased estimate (Bengio and Grandvalet, 2004). The standard deviation over the folds describes the spread.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import degan.settings
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import provenance
+from degan.storage.runs.metrics import Better, kind_of
+from degan.storage.runs.records import number, whole
+from degan.storage.runs.verdict import Verdict
+
+# In a line of metrics.jsonl: the number of cases in all folds together.
+POOLED = "of_all_folds"
+# The suffix of a metric's name in a site's report.
+AT_BEST = " at the best step"
+
+
+class FoldRun(NamedTuple):
+    """The final results of one run, by seat; `metrics` has lines of metrics.jsonl by name, as a site's report."""
+
+    settings: Experiment
+    metrics: Mapping[str, Mapping[str, Mapping[str, Any]]]
+    verdicts: Mapping[str, Verdict] = {}
+
+
+class Combined(NamedTuple):
+    """One metric of one site.
+
+    Attributes:
+        values: by fold; a fold without a finite value is missing.
+        deviation: the sample standard deviation over the folds; None for one fold.
+        is_complete: whether all folds have a value, and their cases add up to the site's data.
+    """
+
+    site: str
+    metric: str
+    better: Better
+    values: dict[int, float]
+    cases: int
+    mean: float
+    deviation: float | None
+    is_complete: bool
+
+
+class CrossValidation(NamedTuple):
+    """`missing` has the folds without a run; `notes` says why rows are incomplete or left out."""
+
+    folds: int
+    missing: list[int]
+    rows: list[Combined]
+    notes: list[str]
+
+
+class _Figure(NamedTuple):
+    value: float
+    cases: int
+    better: Better
+    pooled: int | None
+
+
+def grouped(runs: Sequence[Experiment]) -> list[list[int]]:
+    """The indices of the runs that differ in `data.fold` alone. Of two runs of one fold, the later one counts."""
+    groups: dict[str, dict[int | None, int]] = {}
+    for index, settings in enumerate(runs):
+        if settings.data.folds:
+            groups.setdefault(provenance.digest_of(_identity(settings)), {})[settings.data.fold] = index
+    return [sorted(group.values()) for group in groups.values()]
+
+
+def combine(runs: Sequence[FoldRun]) -> CrossValidation:
+    """One result of one or more folds. Raises UsageError: the runs are not different folds of one experiment."""
+    by_fold = _by_fold(runs)
+    folds = runs[0].settings.data.folds or 0
+    missing = [fold for fold in range(folds) if fold not in by_fold]
+    notes = [f"data.fold {_listed(missing)} of {folds} folds has no result"] * bool(missing)
+
+    figures: dict[tuple[str, str], dict[int, _Figure]] = {}
+    for fold, run in sorted(by_fold.items()):
+        for site, metric, figure in _figures_of(run):
+            figures.setdefault((site, metric), {})[fold] = figure
+
+    settings, rows = runs[0].settings, []
+    outside = provenance.seats_of(settings)[settings.workers :]
+    for (site, metric), found in figures.items():
+        cases = sum(one.cases for one in found.values())
+        pooled = {one.pooled for one in found.values()} - {None}
+        if lacking := [fold for fold in sorted(by_fold) if fold not in found]:
+            notes.append(f"{site} has no {metric} in fold {_listed(lacking)}")
+        is_complete = len(found) == folds
+        if len(pooled) > 1:
+            notes.append(f"the data of {site} changed between the folds, so they overlap; repeat them on the same data")
+            is_complete = False
+        elif is_complete and pooled and pooled != {cases}:
+            notes.append(f"the folds of {site} tested {cases:,} cases, but its data has {pooled.pop():,}")
+            is_complete = False
+
+        values = {fold: one.value for fold, one in found.items()}
+        mean = math.fsum(one.value * one.cases for one in found.values()) / cases
+        deviation = statistics.stdev(values.values()) if len(values) > 1 else None
+        if site in outside:
+            # A test site tests the model of every fold on the same cases.
+            cases = max(one.cases for one in found.values())
+        rows.append(
+            Combined(site, metric, next(iter(found.values())).better, values, cases, mean, deviation, is_complete)
+        )
+    return CrossValidation(folds, missing, rows, list(dict.fromkeys(notes)))
+
+
+def _identity(settings: Experiment) -> dict[str, Any]:
+    """What the runs of one cross-validation have in common. The service gives each run a name of its own."""
+    agreed = degan.settings.between_workers(settings)
+    decisive = {key: value for key, value in agreed.items() if key not in (*provenance.FREE, "name", "data.fold")}
+    weights = settings.security.inputs or settings.init_from
+    return decisive | {"peers": provenance.training_seats(settings), "code or init_from": weights}
+
+
+def _by_fold(runs: Sequence[FoldRun]) -> dict[int, FoldRun]:
+    if not runs:
+        raise UsageError("expected the runs of a grid over data.fold, but found none")
+    by_fold, first = {}, _identity(runs[0].settings)
+    for run in runs:
+        name, fold, identity = run.settings.name, run.settings.data.fold, _identity(run.settings)
+        if fold is None:
+            raise UsageError(f"data.fold: the run {name} has no fold; combine only runs with data.folds")
+        if differing := [key for key in first | identity if first.get(key) != identity.get(key)]:
+            raise UsageError(f"{differing[0]}: differs between the runs; combine only runs that differ in data.fold")
+        if fold in by_fold:
+            raise UsageError(f"data.fold: two runs have fold {fold}; leave one out")
+        by_fold[fold] = run
+    return by_fold
+
+
+def _figures_of(run: FoldRun) -> Iterator[tuple[str, str, _Figure]]:
+    for site, lines in run.metrics.items():
+        # A report has no separate line for the best step if that is the last one.
+        at_best = {
+            name + AT_BEST: line
+            for name, line in lines.items()
+            if not name.endswith(AT_BEST) and line.get("best_step", -1) == line.get("step")
+        }
+        for name, line in (at_best | dict(lines)).items():
+            value, cases = number(line.get("value")), whole(line.get("cases")) or 1
+            if value is not None and math.isfinite(value) and cases > 0:
+                better = line.get("better")
+                better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST)).better
+                yield site, name, _Figure(value, cases, better, whole(line.get(POOLED)))
+
+    for site, verdict in run.verdicts.items():
+        if (found := verdict.overall) is not None and found.samples:
+            for suffix, value in (("alone", found.alone), ("gain", found.difference)):
+                yield site, f"{found.metric or 'accuracy'} {suffix}", _Figure(value, found.samples, found.better, None)
+
+
+def _listed(folds: Sequence[int]) -> str:
+    return ", ".join(map(str, folds))

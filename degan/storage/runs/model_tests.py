@@ -1,0 +1,124 @@
+"""The results of named models on one site's test data: `wN/tests.json`, and the matrix of all sites."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.metrics import Better
+from degan.storage.runs.verdict import Count, Value
+from degan.utils.atomic import write_whole
+
+FILE = "tests.json"
+
+Name = Annotated[str, msgspec.Meta(max_length=64)]
+Tested = Literal["joint", "best", "given", "alone"]
+
+
+class Estimate(msgspec.Struct, frozen=True):
+    """A metric with its 95% interval, in which each patient counts once; None where the cases give no value."""
+
+    value: Value | None
+    low: Value | None = None
+    high: Value | None = None
+    better: Better = "higher"
+
+
+class ModelTest(msgspec.Struct, frozen=True, kw_only=True):
+    """One model on one site's test data.
+
+    Attributes:
+        owner: the seat that trained a lone model; "" for any other model.
+        weights: the model's digest, as in `degan.storage.runs.provenance.Model`.
+        seen: the number of cases that are left out, because the model was trained or validated on their patients.
+        metrics: the first one ranks models.
+    """
+
+    model: Tested
+    owner: Name = ""
+    weights: Name
+    step: Count
+    cases: Count
+    patients: Count
+    seen: Count = 0
+    metrics: Annotated[dict[Name, Estimate], msgspec.Meta(min_length=1)]
+
+    @property
+    def ranking(self) -> tuple[str, Estimate]:
+        return next(iter(self.metrics.items()))
+
+    def __str__(self) -> str:
+        name, estimate = self.ranking
+        model = f"the lone model of {self.owner}" if self.owner else f"the {self.model} model"
+        if self.owner.isdecimal():
+            model = f"the lone model of worker {self.owner}"
+        value = "undefined" if estimate.value is None else f"{estimate.value:.4g}"
+        interval = "" if estimate.low is None else f" (95% interval {estimate.low:.4g} to {estimate.high:.4g})"
+        seen = f"; {self.seen:,} cases that it has seen are left out" * bool(self.seen)
+        return f"{model}: {name} {value}{interval} on {self.cases:,} cases of {self.patients:,} patients{seen}"
+
+
+class _Stored(msgspec.Struct, frozen=True):
+    data_digest: str
+    tests: list[ModelTest]
+
+
+class Matrix(NamedTuple):
+    """Each lone model at each site.
+
+    Attributes:
+        cells: by owner and site; a model that was not tested at a site has no cell.
+        joint: by site.
+        conflicts: the owners of which the sites tested different models. Only tests of the owner's own model remain.
+    """
+
+    metric: str
+    better: Better
+    owners: list[str]
+    sites: list[str]
+    cells: dict[tuple[str, str], ModelTest]
+    joint: dict[str, ModelTest]
+    conflicts: list[str]
+
+
+def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> Matrix | None:
+    """The matrix of the tests of each seat; None without a lone model."""
+    cells = {(one.owner, site): one for site, own in tests.items() for one in own if one.model == "alone"}
+    if not cells:
+        return None
+    place = {site: number for number, site in enumerate(tests)}
+    owners = sorted({owner for owner, _ in cells}, key=lambda owner: (place.get(owner, len(place)), owner))
+    conflicts = [owner for owner in owners if len({one.weights for one in cells.values() if one.owner == owner}) > 1]
+    metric, estimate = next(iter(cells.values())).ranking
+
+    def is_current(one: ModelTest) -> bool:
+        own = cells.get((one.owner, one.owner))
+        return one.owner not in conflicts or own is not None and one.weights == own.weights
+
+    return Matrix(
+        metric=metric,
+        better=estimate.better,
+        owners=owners,
+        sites=[site for site, own in tests.items() if own],
+        cells={key: one for key, one in cells.items() if is_current(one) and metric in one.metrics},
+        joint={site: one for site, own in tests.items() for one in own if one.model == "joint"},
+        conflicts=conflicts,
+    )
+
+
+def write(home: Path, data_digest: str, tests: Sequence[ModelTest]) -> None:
+    """Raises OSError."""
+    write_whole(home / FILE, msgspec.json.format(msgspec.json.encode(_Stored(data_digest, list(tests))), indent=1))
+
+
+def read(home: Path, data_digest: str | None = None) -> list[ModelTest]:
+    """The tests in a worker's folder; none where the file is missing, damaged, or of other data than the given one."""
+    try:
+        stored = msgspec.convert(read_object(home / FILE), _Stored)
+    except msgspec.ValidationError:
+        return []
+    return stored.tests if data_digest in (None, stored.data_digest) else []

@@ -1,0 +1,241 @@
+"""A worker that only tests: a seat of `run.test_sites`, or any seat with `run.evaluate_only`.
+
+The training workers do not count or follow a test site, so it cannot delay a round or change a choice. It holds a lease
+only to be visible to the organiser. It waits for the final model, saves it as a checkpoint, and tests it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgpack
+import msgspec
+
+import degan.settings
+from degan.errors import UsageError
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.runtime import final_model
+from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.final_model import StopRequestedError
+from degan.runtime.lone_board import FIRST_POLL_S, LAST_POLL_S, leases_of
+from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
+from degan.storage.runs import attendance, choice, outgoing
+from degan.storage.runs.journal import Journal
+from degan.storage.runs.metrics import as_fields, plain
+from degan.storage.runs.model_tests import ModelTest, Tested
+from degan.storage.runs.provenance import BEST, RESULT, Model
+from degan.training.protocol import Learner
+from degan.worker import describe, model_testing
+from degan.worker.console import Console
+from degan.worker.model_testing import CrossTest
+from degan.worker.setup import Setup
+from peers.bus.door import Bus
+from peers.errors import BusError
+from peers.session.lease import LeaseKeeper
+
+# Among a checkpoint's values: `run.steps` of the run whose final model it is; None for the best model.
+OF_STEPS = "final_of_steps"
+# The interval between attempts to fetch a model that the marks name.
+RETRY_S = 30.0
+NO_HELLO = msgpack.packb({"agreed": {}, "checkpoints": [], "peer_info": {}})
+
+
+@dataclasses.dataclass
+class EvaluatingSite:
+    """One incarnation of such a worker.
+
+    Attributes:
+        run: the run folder.
+        is_stopped: whether the user has asked this worker to end.
+        set_up_again: reads the data once more, without the samples on which other workers of this folder trained.
+    """
+
+    setup: Setup
+    run: Path
+    console: Console
+    is_stopped: Callable[[], bool]
+    set_up_again: Callable[[], Setup]
+
+    @property
+    def _home(self) -> Path:
+        return self.run / f"w{self.setup.worker}"
+
+    @property
+    def _checkpoints(self) -> Checkpoints:
+        return Checkpoints(self._home / "checkpoints", keep=2)
+
+    def test(self, may_take_over: bool = False) -> int:
+        """Get the models, test them, and leave the mark; returns the step of the final model.
+
+        Raises:
+            StopRequestedError: the worker was stopped, or the training ended without a final model.
+            UsageError, peers.errors.PeersError: the model does not fit, or the relay is away.
+        """
+        settings = self.setup.settings
+        stored = self._stored_final()
+        if not outgoing.is_sent(settings, "lease"):
+            return self._test_given(None)
+
+        with contextlib.closing(model_testing.open_bus(self.setup, self._home, self.console, may_take_over)) as bus:
+            lease = LeaseKeeper(bus, settings.bus.lease_s, self.console.log, lambda error: None)
+            lease.claim(NO_HELLO)
+            with contextlib.closing(lease):
+                return self._test_given(bus) if settings.run.evaluate_only else self._test_final(bus, lease, stored)
+
+    def _test_given(self, bus: Bus | None) -> int:
+        setup, step = self.setup, self.setup.settings.run.steps
+        describe.write_files(setup, self.run, is_first=setup.worker == 0)
+        self._save(step)
+        tests = [self._measured(setup.learner, "given", step)]
+        model_testing.save(setup, self._home, tests, self.console)
+        if bus is not None:
+            self._mark(bus, tests[0])
+        return step
+
+    def _test_final(self, bus: Bus, lease: LeaseKeeper, stored: int | None) -> int:
+        self.console.log("this site only tests; waiting for the final model")
+        step = self._await_final(bus, lease, stored)
+        setup, tests = self.setup, []
+        describe.write_files(setup, self.run, is_first=False)
+
+        best = choice.of_checkpoint(self._checkpoints.values(step)).best
+        if best is not None and best != step and best in self._checkpoints.steps():
+            learner = model_testing.scratch_learner(setup)
+            model_testing.load(learner, self._checkpoints.load(best))
+            tests.append(self._measured(learner, "best", best, best))
+        tests.insert(0, self._measured(setup.learner, "joint", step, best))
+        if setup.settings.run.cross_test:
+            tests = CrossTest(setup, bus, self._home, step, self.console).test_others(tests, self.is_stopped)
+        model_testing.save(setup, self._home, tests, self.console)
+        if not outgoing.is_sent(setup.settings, "tests") and setup.settings.security.study:
+            self.console.log("these results stay at this site, because no metric leaves a site in this experiment")
+        self._mark(bus, tests[0])
+        return step
+
+    # --- the final model ------------------------------------------------------------------------
+
+    def _await_final(self, bus: Bus, lease: LeaseKeeper, stored: int | None) -> int:
+        """Load the final model and save it with the best one; returns its step. Raises as `test`.
+
+        Args:
+            stored: as of `_stored_final`; that model is tested again if the others no longer offer one.
+        """
+        settings = self.setup.settings
+        # Workers that do not come and go start together, and do not return once all are gone.
+        deadline = time.monotonic() + settings.connect_timeout_s + settings.bus.stall_timeout_s
+        poll_s, retry_at, tried = FIRST_POLL_S, 0.0, dict[int, str]()
+        while True:
+            lease.check()
+            if self.is_stopped() or bus.is_asked_to_stop:
+                raise StopRequestedError("this site was asked to stop")
+
+            # The leases first: a worker leaves its marks before it releases its lease.
+            phases = {one.phase for one in leases_of(bus).values()}
+            marks = {
+                number: one for number, one in final_model.marks(bus, settings).items() if number < settings.workers
+            }
+            if phases.isdisjoint(("training", "leaving")):
+                if marks and (marks != tried or time.monotonic() >= retry_at):
+                    if (step := self._take(bus)) is not None:
+                        return step
+                    if stored is None:
+                        self._explain_missing(bus, marks, is_news=marks != tried)
+                    tried, retry_at = marks, time.monotonic() + RETRY_S
+                if stored is not None:
+                    self._read_data_again()
+                    model_testing.load(self.setup.learner, self._checkpoints.load(stored))
+                    return stored
+
+            if phases:
+                deadline = time.monotonic() + settings.bus.lease_s
+            elif time.monotonic() > deadline and not attendance.is_kept(settings):
+                raise StopRequestedError("the training workers have left no final model; resume all workers")
+            time.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, LAST_POLL_S)
+
+    def _stored_final(self) -> int | None:
+        """The step of the final model of an earlier start. Raises UsageError: the folder holds another experiment."""
+        steps, settings = self._checkpoints.whole_steps(), self.setup.settings
+        if not steps:
+            return None
+        newest = self._checkpoints.load(steps[-1])
+        check_same_experiment(newest, degan.settings.agreed(settings), str(self._checkpoints.path(newest.step)))
+        if OF_STEPS not in newest.values:
+            raise UsageError(f"{self._home} holds a training run, but this site only tests; choose another --out")
+        return newest.step if newest.values[OF_STEPS] == settings.run.steps else None
+
+    def _read_data_again(self) -> None:
+        if any(home != self._home for home in self.run.glob("w[0-9]*")):
+            self.setup = self.set_up_again()
+
+    def _take(self, bus: Bus) -> int | None:
+        self._read_data_again()
+        setup, settings = self.setup, self.setup.settings
+        if final_model.take(bus, settings, setup.learner, setup.facts) is None:
+            return None
+        step = final_model.vote(bus, settings).step or settings.run.steps
+        best = final_model.vote(bus, settings, BEST).step
+
+        self._checkpoints.forget_after(0)
+        if best is not None and best != step:
+            learner = model_testing.scratch_learner(setup)
+            if final_model.take(bus, settings, learner, setup.facts, board=BEST):
+                of_best = dataclasses.replace(setup, learner=learner)
+                self._checkpoints.save(of_best.checkpoint(best, ({}, {}), is_taken=True, **{OF_STEPS: None}))
+            else:
+                self.console.warn(f"the model of the best step, {best}, is not available; only the final one is tested")
+        chosen = choice.Choice(step=step, best=best, ended=step if step < settings.run.steps else None)
+        self._save(step, chosen)
+        return step
+
+    def _explain_missing(self, bus: Bus, marks: dict[int, str], is_news: bool) -> None:
+        """Raises UsageError: the finished workers offer a model, but for other data or code than this site's."""
+        setup = self.setup
+        ours = fingerprint(agreement(setup.settings, setup.learner, setup.facts))
+        offered = set()
+        for worker, incarnation in marks.items():
+            with contextlib.suppress(BusError, *final_model.MALFORMED):
+                if left := final_model.left_on(bus, worker, incarnation, RESULT):
+                    offered.add(left.fingerprint)
+        if offered and ours not in offered:
+            raise UsageError(
+                "the final model was trained with other classes, channels, value ranges, code or initial weights than "
+                "this site has; declare data.classes and data.channels in the experiment, or map this site's labels "
+                "with data.label_map"
+            )
+        if is_news:
+            self.console.log(
+                "the training has finished, but its model is not available; waiting until a site offers it"
+            )
+
+    # --- records --------------------------------------------------------------------------------
+
+    def _save(self, step: int, chosen: choice.Choice | None = None) -> None:
+        values = {OF_STEPS: self.setup.settings.run.steps, "is_taken": True}
+        if chosen is not None and (chosen.best or chosen.ended):
+            values[choice.IN_CHECKPOINT] = msgspec.to_builtins(chosen)
+            choice.write(self._home, choice.Record(chosen))
+        self._checkpoints.save(self.setup.checkpoint(step, ({}, {}), **values))
+
+    def _measured(self, learner: Learner, model: Tested, step: int, best: int | None = None) -> ModelTest:
+        """Test a model, and append its metrics to the run's."""
+        evaluator, journal = self.setup.evaluator, Journal(self.run, self.setup.worker, self.console.log)
+        assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
+        self.console.write("stage", f"testing the {model} model")
+        chosen = {} if best is None else {"best_step": best}
+        for one in learner.measure(evaluator.evaluate):
+            fields = {**as_fields(one.name), **one.details, **chosen}
+            journal.metric(step, 0, plain(one.name), one.value, round(one.seconds, 3), **fields)
+        if model != "best":
+            journal.forget_after(0)
+            journal.stats({"step": step, "time_s": 0.0, "images": 0})
+        return model_testing.measured(self.setup, learner, model, step)
+
+    def _mark(self, bus: Bus, test: ModelTest) -> None:
+        """A taken model has no vote on the result."""
+        models = {RESULT: Model(test.step, test.weights)}
+        final_model.mark(bus, self.setup.settings, self.setup.facts, models, is_taken=True)

@@ -1,0 +1,119 @@
+"""The model of `run.evaluate_only`. Unlike a warm start it must fit exactly: nothing is reinitialised or reordered."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import load_file
+
+import degan.settings
+from degan import user_code
+from degan.data.base import Source
+from degan.data.dataset_summary import Found
+from degan.data.names import few
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.storage.artifacts import description, learner_state
+from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint
+from degan.storage.runs import named_classes
+from degan.storage.runs.initial_weights import locate
+from degan.storage.runs.lines import read_object
+from degan.training.frozen import frozen_in
+from degan.training.names import CLASSIFIER
+from degan.training.protocol import Learner
+
+# The settings of the data that change what a network receives.
+PREPROCESSING = "data.size", "data.window", "data.plane"
+
+
+def load(learner: Learner, settings: Experiment, source: Source, found: Found) -> Path:
+    """Load `init_from` into the learner; returns its file. Raises UsageError: it does not fit the settings or data."""
+    assert settings.init_from is not None
+    file = locate(settings.init_from)
+    try:
+        tensors = load_file(file)
+        with safe_open(file, "pt") as stored:
+            metadata = stored.metadata() or {}
+    except (OSError, SafetensorError) as error:
+        raise UsageError(
+            f"init_from: expected a .safetensors file, but {file} cannot be read as one ({error}); name a run folder, "
+            "or export the model in that format"
+        ) from None
+
+    manifest = read_object(file.parent / MANIFEST)
+    values = manifest.get("values", {})
+    if description.KEY in metadata:
+        described = description.of_metadata(metadata, file)
+        _check_settings(settings, degan.settings.agreed(described.experiment()), described.sample_shape, source)
+        _check_scales(settings, found, {kind: str(one) for kind, one in described.preprocessing.scales.items()})
+        if described.training.untrained:
+            raise _incomplete(file)
+    elif manifest:
+        _check_settings(settings, manifest.get("agreed", {}), tuple(values.get("sample_shape", ())), source)
+        if manifest.get("agreed", {}).get("keep_local") and "data" not in values:
+            raise _incomplete(file)
+    else:
+        user_code.warn(
+            f"init_from: {file.name} does not record its image size and preprocessing, so they are not checked; a file "
+            "of degan export records them"
+        )
+    _check_classes(named_classes.of_weights(file), source)
+
+    network = learner.modules[CLASSIFIER]
+    prefix = f"{CLASSIFIER}."
+    if tensors.keys() <= network.state_dict().keys() or not all(name.startswith(prefix) for name in tensors):
+        tensors = {prefix + name: tensor for name, tensor in tensors.items()}
+    try:
+        home = file.parent.parent.parent
+        given = learner_state.below(prefix, Checkpoint(0, tensors, {}, values, {}, home=home).completed(network))
+        # A checkpoint leaves out the frozen parameters.
+        learner_state.load_tensors(network, frozen_in(network) | given)
+    except ValueError as error:
+        raise UsageError(
+            f"init_from: {file} does not fit this experiment's classifier ({str(error)[:300]}); use the classifier "
+            "and the --code of the model's run"
+        ) from None
+    return file
+
+
+def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[int, ...], source: Source) -> None:
+    ours = degan.settings.agreed(settings)
+    for key in [*(key for key in ours if key.startswith("classifier.") and key in trained), *PREPROCESSING]:
+        if ours.get(key) != trained.get(key):
+            raise UsageError(
+                f"{key}: the model of init_from was trained with {trained.get(key)}, but this experiment has "
+                f"{ours.get(key)}; use the model's value"
+            )
+    if shape != source.sample_shape:
+        raise UsageError(
+            f"init_from: the model takes samples of shape {shape}, but this site's have {source.sample_shape}; declare "
+            "data.channels and data.size as in the model's run"
+        )
+
+
+def _check_scales(settings: Experiment, found: Found, trained: dict[str, str]) -> None:
+    """With declared data each site scales by its own bit depth, as in the training."""
+    for kind, scale in () if settings.data.is_declared else found.scales.items():
+        if trained.get(kind) != scale:
+            raise UsageError(
+                f"data.window: this site would scale its {kind} by {scale}, but the model was trained with "
+                f"{trained.get(kind, 'no such images')}; declare data.window"
+            )
+
+
+def _check_classes(names: tuple[str, ...], source: Source) -> None:
+    if names and source.class_names and names != source.class_names:
+        raise UsageError(
+            f"data.classes: the model of init_from has the classes {few(names)}, but this site's data has "
+            f"{few(source.class_names)}; declare the model's classes in its order, and map others by data.label_map"
+        )
+    if source.class_names and not names:
+        user_code.warn(f"init_from: the model does not name its classes; assuming {few(source.class_names)}, in order")
+
+
+def _incomplete(file: Path) -> UsageError:
+    return UsageError(
+        f"init_from: {file} is incomplete, because the layers of keep_local stayed at the sites; name a site's model"
+    )

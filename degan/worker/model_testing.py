@@ -1,0 +1,161 @@
+"""A worker's tests of named models on its own test data: the joint model, and with `run.cross_test` the lone ones."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from degan.data.unseen import SEEN
+from degan.errors import UsageError
+from degan.metrics import intervals
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.runtime import connect, final_model
+from degan.runtime.lone_board import LoneBoard
+from degan.storage.artifacts import learner_state, own_models
+from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
+from degan.storage.runs import metrics, model_tests, outgoing, provenance
+from degan.storage.runs.model_tests import Estimate, ModelTest, Tested
+from degan.storage.runs.verdict import LARGEST
+from degan.training import build
+from degan.training.names import CLASSIFIER
+from degan.training.protocol import Learner
+from degan.worker.console import Console
+from degan.worker.setup import Setup
+from peers.bus.door import Bus
+from peers.errors import PeersError
+
+
+def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: str = "") -> ModelTest:
+    """The learner's model on the worker's test cases, of which there is at least one. Raises UsageError."""
+    evaluator = setup.evaluator
+    assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
+    cases = evaluator.test
+
+    def estimates(network: Callable[..., object]) -> dict[str, Estimate]:
+        found = {}
+        for name, statistic in evaluator.rows(network, cases, for_interval=True).statistics.items():
+            # Resampling is slow, and the matrix shows only the metric that ranks.
+            with evaluator.isolated(network):
+                bounds = None if owner and found else intervals.of(statistic, cases.patients)
+            value, low, high = map(_finite, (statistic.value, *(bounds or (math.nan, math.nan))))
+            found[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better)
+        return found
+
+    return ModelTest(
+        model=model,
+        owner=owner,
+        weights=final_model.weights_digest(setup.settings, learner),
+        step=step,
+        seen=setup.found.left_out.get(SEEN, (0, ""))[0],
+        metrics=learner.measure(estimates),
+        **cases.counts,
+    )
+
+
+def scratch_learner(setup: Setup) -> Learner:
+    """A second learner on the worker's device, for models that the worker only tests."""
+    settings, learner = msgspec.structs.replace(setup.settings, init_from=None), setup.learner
+    return build.build(settings, learner.sample_shape, len(setup.classes), setup.worker, learner.device)
+
+
+def load(learner: Learner, checkpoint: Checkpoint) -> None:
+    """Load a checkpoint's classifier, without optimiser state. Raises ValueError: it does not fit."""
+    network = learner.modules[CLASSIFIER]
+    learner_state.load_tensors(network, learner_state.below(f"{CLASSIFIER}.", checkpoint.completed(network)))
+
+
+class CrossTest:
+    """One worker's part in `run.cross_test`.
+
+    Args:
+        bus: follows all other training workers.
+        step: of the joint model.
+    """
+
+    def __init__(self, setup: Setup, bus: Bus, home: Path, step: int, console: Console):
+        self._setup, self._home, self._step, self._console = setup, home, step, console
+        self._learner = scratch_learner(setup)
+        self._seats = provenance.seats_of(setup.settings)
+        self.board = LoneBoard(bus, setup.settings, self._learner, setup.facts)
+
+    def share_own(self) -> list[ModelTest]:
+        """Offer the lone model that the verdict has saved, and test it here. Raises PeersError, UsageError."""
+        setup, stored = self._setup, Checkpoints(self._home / "alone", keep=1)
+        lone = stored.load(self._step) if self._step in stored.steps() else None
+        if lone is None or not own_models.is_current(self._home, lone):
+            self.board.withhold()
+            return []
+        load(self._learner, lone)
+        if outgoing.is_sent(setup.settings, provenance.LONE_MODEL):
+            self.board.share(len(setup.classes))
+        else:
+            self.board.withhold()
+        return self._tested(setup.worker)
+
+    def test_others(self, own: list[ModelTest], is_stopped: Callable[[], bool]) -> list[ModelTest]:
+        """`own`, and the tests of the others' lone models; the earlier test of a model that is no longer available."""
+        if not own:
+            return []
+        self._console.write("stage", "testing the lone models of the other sites")
+        earlier = model_tests.read(self._home, self._setup.found.digest)
+        is_same_run = [one.weights for one in earlier[:1]] == [own[0].weights]
+        by_owner = {one.owner: one for one in earlier if is_same_run and one.owner in self._seats}
+        by_owner.pop(self._seats[self._setup.worker], None)
+        for worker in self.board.models(is_stopped, self._console.log):
+            by_owner |= {one.owner: one for one in self._tested(worker)}
+        return [*own, *(by_owner[seat] for seat in self._seats if seat in by_owner)]
+
+    def _tested(self, owner: int) -> list[ModelTest]:
+        if not sum(self._setup.found.test):
+            return []
+        return [measured(self._setup, self._learner, "alone", self._step, self._seats[owner])]
+
+
+@contextlib.contextmanager
+def around_verdict(
+    setup: Setup, home: Path, step: int, console: Console, is_stopped: Callable[[], bool]
+) -> Iterator[None]:
+    """The context in which a training worker computes its verdict; afterwards it exchanges and tests the lone models.
+
+    The training is saved by then, so a failure here is a warning.
+    """
+    failure = "the lone models were not tested across the sites: {}; the same command tries again"
+    with contextlib.ExitStack() as stack:
+        try:
+            bus = stack.enter_context(contextlib.closing(open_bus(setup, home, console)))
+            cross = CrossTest(setup, bus, home, step, console)
+        except (PeersError, UsageError) as error:
+            console.warn(failure.format(error))
+            cross = None
+        with cross.board.announcing() if cross else contextlib.nullcontext():
+            yield
+        if cross is None:
+            return
+        try:
+            lone = cross.share_own()
+            joint = [measured(setup, setup.learner, "joint", step)] if sum(setup.found.test) else []
+            save(setup, home, cross.test_others([*joint, *lone], is_stopped), console)
+        except (PeersError, UsageError, OSError) as error:
+            console.warn(failure.format(error))
+
+
+def open_bus(setup: Setup, home: Path, console: Console, may_take_over: bool = False) -> Bus:
+    """A bus that follows the training workers. Raises as `degan.runtime.connect.open_bus`."""
+    workers = 0 if setup.settings.run.evaluate_only else setup.settings.workers
+    peers = [worker for worker in range(workers) if worker != setup.worker]
+    return connect.open_bus(setup.settings, setup.worker, console.log, may_take_over, peers=peers, home=home)
+
+
+def save(setup: Setup, home: Path, tests: list[ModelTest], console: Console) -> None:
+    """Log the tests and write them into the worker's folder. Raises OSError."""
+    for one in tests:
+        console.log(str(one))
+    model_tests.write(home, setup.found.digest, tests)
+
+
+def _finite(value: float) -> float | None:
+    return float(value) if abs(value) <= LARGEST else None
