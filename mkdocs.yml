@@ -54,6 +54,7 @@ nav:
           - Report and dashboard: dashboard.md
           - Evaluation: evaluation.md
           - Utility and verdict: verdict.md
+          - Evaluation across sites: across.md
           - Synthetic datasets: synthetic.md
           - Sweeps: sweeps.md
       - Several machines:

@@ -39,6 +39,9 @@ stringData:
       group_by: null
       label_map: {}
       validation: 0.0
+      folds: null
+      fold: null
+      earlier_runs: []
     model: {name: dcgan, latent: 64, width: 32, image_size: 32}
     conditional: false
     class_statistics: false
@@ -105,6 +108,10 @@ stringData:
       share_verdict: false
       share_curves: false
       share_classes: false
+      test_sites: []
+      evaluate_only: false
+      cross_test: false
+      share_lone_model: true
 ---
 # Headless: the pod of worker 0 has the name eight-0.eight.
 apiVersion: v1

@@ -217,7 +217,7 @@ def _workers(
 
     if chosen is not None:
         return [chosen]
-    found = [w for w in range(settings.workers) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
+    found = [w for w in range(settings.places) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
     is_student = Saved.stored_as(run, model) == "student"
     return [worker for worker in found if not is_student or (run / f"w{worker}" / STUDENT).is_file()]
 
@@ -296,7 +296,9 @@ def _judge(
     """Each worker and the verdict on its newest checkpoint. Raises UsageError: none was trained on the data here."""
 
     first = Saved.load(run, chosen)
-    workers = _workers(run, settings, chosen)
+    workers = [one for one in _workers(run, settings, chosen) if not settings.at_site(one).data.is_test_only]
+    if not workers:
+        raise UsageError(f"--baseline: needs a worker that has trained, but those in {run} only test; leave it out")
     if reason := baseline.why_not(settings, first.classes, first.sample_shape):
         yield from ((worker, Verdict(step=Saved.load(run, worker).step, why_not=reason)) for worker in workers)
         return

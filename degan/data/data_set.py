@@ -39,8 +39,9 @@ class DataSet:
         changes: how the data differs from that of the run's last start; "" where it does not.
         ct_window: the commonest window of the CT images, (lowest, highest); None without CT in DICOM.
         valid: the validation part; None without one. It is not in `content`, since it changes no weight.
-        proposed: as in the record.
+        proposed, in_folds: as in the record.
         files: how many files, or volumes, give the samples; None where each sample is one.
+        is_test_given: whether the data names its test part; False if degan holds one out.
     """
 
     read: Callable[[Part], Source]
@@ -58,6 +59,8 @@ class DataSet:
     valid: Source | None = None
     proposed: Mapping[str, Any] = field(default_factory=dict)
     files: int | None = None
+    is_test_given: bool = True
+    in_folds: int = 0
 
     def record(self, name: str) -> Found:
         """Read both parts, and count what is in them. Raises DataError: a part cannot be read."""
@@ -83,6 +86,7 @@ class DataSet:
             digest=sha256_of(content)[:DIGEST_DIGITS],
             proposed=dict(self.proposed),
             most_lost=most_lost,
+            in_folds=self.in_folds,
         )
 
 

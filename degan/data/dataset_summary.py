@@ -73,6 +73,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         digest: of names and samples of the content, or of all content; 16 hexadecimal digits; equal for two copies.
         proposed: the settings of the data, by key, that would replace the guesses of this reading.
         most_lost: as of `LeftOut`; it is among the warnings too.
+        in_folds: with `data.folds`, the number of samples in all folds together.
     """
 
     data: str
@@ -91,6 +92,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
     proposed: dict[str, Any] = {}
     most_lost: str = ""
+    in_folds: int = 0
 
     def summary(self) -> str:
         """The data in one clause."""
@@ -102,7 +104,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_json(self) -> str:
         """The record as a JSON object."""
-        optional = ("valid", "proposed", "most_lost")
+        optional = ("valid", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 

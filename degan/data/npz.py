@@ -127,6 +127,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     contents = [history.hashed(images[number].tobytes()) for number in kept]
     matches = history.match(before or ancestor, contents, contents)
     is_test, origin, warnings = [is_test[number] for number in kept], "those of the file", list(classes.warnings)
+    is_test_given = any(is_test)
     if data.is_external:
         is_test = [False] * len(is_test)
     elif not any(is_test):
@@ -228,6 +229,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         valid=valid_source,
         proposed=guesses.proposed,
         files=len(kept) + (0 if valid is None else len(valid.labels)),
+        is_test_given=is_test_given,
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from degan.data import validation
+from degan.data import folds, unseen, validation
 from degan.data.base import Source
 from degan.data.custom.source import own_data
 from degan.data.data_set import PARTS, DataSet, Part
@@ -49,7 +49,12 @@ def prepare(data: Data) -> Found:
 
 def dataset(data: Data) -> DataSet:
     """One reading of a data set, which gives its record and all parts. Raises as `prepare`."""
-    return validation.with_part(DATA_SETS[data.name](data), data)
+    read = DATA_SETS[data.name]
+    if data.is_external:
+        return read(data)
+    if data.is_test_only:
+        return unseen.as_test_part(read, data)
+    return validation.with_part(folds.with_fold(read, data) if data.folds else read(data), data)
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:

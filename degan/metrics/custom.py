@@ -130,7 +130,10 @@ class CustomMetrics:
         if self._skips_loss or cases.source.sample_shape:
             return self._skips_loss
         size_bytes = bytes_of(cases.source.items(cases.numbers[:1]))
-        return size_bytes > _LARGE_CASE_BYTES and size_bytes > 2 * bytes_of(self._train().items([0]))
+        if size_bytes <= _LARGE_CASE_BYTES:
+            return False
+        train = self._train()
+        return not len(train) or size_bytes > 2 * bytes_of(train.items([0]))
 
 
 def _warn_of(key: str, statistic: Statistic) -> None:

@@ -171,7 +171,7 @@ def visit_of(
 
 def _with_faults(bus: Bus, settings: Experiment) -> Bus:
     """The bus, wrapped in a `FaultyBus` where `DEGAN_FAULTS` has faults for it."""
-    plan = Faults.parse(os.environ[VARIABLE], settings.workers).for_worker(bus.worker, WIRE_HOOKS)
+    plan = Faults.parse(os.environ[VARIABLE], settings.places).for_worker(bus.worker, WIRE_HOOKS)
     return FaultyBus(bus, plan, inject) if plan.faults else bus
 
 

@@ -163,6 +163,8 @@ class Gate:
             return "final"
         if board in (provenance.BEST, provenance.VALIDATION, provenance.INITIAL):
             return board
+        if board in (provenance.LONE_MODEL, provenance.LONE_STATE):
+            return board
         if board == "masked_sums":
             return board
         if board.partition(".")[0] == "sums":

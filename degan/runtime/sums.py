@@ -23,7 +23,7 @@ from degan.errors import UsageError
 from degan.runtime.connect import begin_with, fingerprint
 from degan.runtime.context import Context
 from degan.runtime.final_model import StopRequestedError
-from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
 from peers.bus.door import Bus
 from peers.errors import AbsentError, BusError, MessageError
@@ -49,7 +49,7 @@ class SumOverSites:
     def __init__(self, context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
         assert summed.term is not None, "there is something to add"
         self._context, self._bus, self._summed, self._own = context, bus, summed, summed.term
-        self._seats = seats_of(context.settings)
+        self._seats = training_seats(context.settings)
         self._layout = layout_of(fingerprint(agreed), {VECTOR: 2 * self._own.size})
         self._terms = {bus.worker: self._own}
         self._total: Total | None = None

@@ -11,6 +11,7 @@ import msgspec
 
 from degan.errors import SettingsError, UsageError
 from degan.settings import (
+    across_sites,
     algorithms,
     code_option,
     pretrained_defaults,
@@ -168,7 +169,9 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
     if isinstance(experiment.peers, list):
         peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
+    experiment = across_sites.filled(experiment)
     if is_start:
+        across_sites.check(experiment)
         experiment = secure_sum.filled(experiment, data)
         secure_sum.check(experiment)
         script.check_algorithm(experiment)
@@ -195,13 +198,18 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
     """The experiment with other values of whole blocks or plain settings, such as `peers`. Raises as `build`."""
     mode = experiment.mode
     own = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
-    return build({**yaml_text.parse(dump(experiment), "the settings"), **values}, own=own)
+    plain = {**yaml_text.parse(dump(experiment), "the settings"), **values}
+    if experiment.run.test_sites and "#" not in str(seats.listed(plain["peers"])):
+        # The new peers have no names.
+        plain["run"] = plain["run"] | {"test_sites": experiment.test_workers}
+    return build(plain, own=own)
 
 
 def for_sites(experiment: Experiment) -> Experiment:
     """The experiment without what only describes the organiser's own files, where each site has others."""
     # No organiser sets a site's budget.
     experiment = msgspec.structs.replace(experiment, privacy=msgspec.structs.replace(experiment.privacy, budget=None))
+    experiment = msgspec.structs.replace(experiment, data=msgspec.structs.replace(experiment.data, earlier_runs=()))
     if not isinstance(experiment.data.split, Own):
         return experiment
     data = msgspec.structs.replace(experiment.data, masks=None, part_folders=None, file_column=None, part_column=None)

@@ -29,6 +29,9 @@ data:
   group_by: null
   label_map: {}
   validation: 0.0
+  folds: null
+  fold: null
+  earlier_runs: []
 model: {name: dcgan, latent: 64, width: 32, image_size: 32}
 conditional: false
 class_statistics: false
@@ -95,3 +98,7 @@ run:
   share_verdict: false
   share_curves: false
   share_classes: false
+  test_sites: []
+  evaluate_only: false
+  cross_test: false
+  share_lone_model: true

@@ -52,7 +52,7 @@ def _run(run: Path, words: list[str]) -> int:
     for one in TOGETHER:
         signal.signal(one, _leave)
     settings = degan.settings.load(run / JOB)
-    number, _ = worker_number(None, settings.workers, os.environ, socket.gethostname())
+    number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
     # A job that is started again has new addresses.
     meeting = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
     meeting.mkdir(parents=True, exist_ok=True)
@@ -63,7 +63,7 @@ def _run(run: Path, words: list[str]) -> int:
         if program is None:
             raise UsageError(f"{socket.gethostname()}: {servers.MISSING['redis']}")
         port = agent.start_redis(str(home), program, password)["port"]
-        urls = _meet(meeting, number, settings.workers, f"redis://:{password}@{socket.gethostname()}:{port}")
+        urls = _meet(meeting, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}")
         mine = degan.settings.changed(settings, peers=urls)
         write_whole(home / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
         os.environ.update(ONE_TASK if settings.is_script else {})
@@ -71,7 +71,7 @@ def _run(run: Path, words: list[str]) -> int:
         code = _work(number, home / SETTINGS, run, words, signals.append)
         # The others may still read from this node's Redis.
         (meeting / f"{number}.ended").touch()
-        _await([meeting / f"{other}.ended" for other in range(settings.workers)], PART_S)
+        _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)
         # A worker that is still starting does not listen to the signal, and has nothing to save.
         has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
             run, settings.run.steps

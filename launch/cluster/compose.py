@@ -83,14 +83,14 @@ def files(
     code: str | None = None,
 ) -> dict[str, str]:
     """The texts of the folder, by name."""
-    urls = [f"redis://:{password}@redis-{number}:{manifests.PORT}" for number in range(experiment.workers)]
+    urls = [f"redis://:{password}@redis-{number}:{manifests.PORT}" for number in range(experiment.places)]
     user_code = code_option.parcel(code, experiment)
     for_workers = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls)), **user_code.files}
     services = manifests.render(
         "compose.yaml",
         # Compose allows fewer characters than an experiment.
         name=re.sub(r"[^a-z0-9_-]", "-", experiment.name.lower()),
-        workers=experiment.workers,
+        workers=experiment.places,
         user=user,
         files=for_workers,
         words=user_code.words("/run/secrets"),

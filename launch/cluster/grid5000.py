@@ -68,7 +68,7 @@ def program(
     return manifests.render(
         "grid5000.py",
         name=experiment.name,
-        workers=experiment.workers,
+        workers=experiment.places,
         cluster=cluster,
         walltime=walltime,
         early_s=EARLY_S,

@@ -74,13 +74,13 @@ def text_of(
 ) -> str:
     """The manifests of a run; `claims` are by the paths at which they are mounted."""
     name = experiment.name
-    urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.workers)]
+    urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
     settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_S)
     user_code = code_option.parcel(code, experiment)
     return manifests.render(
         "kubernetes.yaml",
         name=name,
-        workers=experiment.workers,
+        workers=experiment.places,
         image=image,
         port=manifests.PORT,
         password=password,

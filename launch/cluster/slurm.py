@@ -75,7 +75,7 @@ def run(
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
-    settings = degan.settings.changed(experiment, peers=experiment.workers)
+    settings = degan.settings.changed(experiment, peers=experiment.places)
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
     for name, content in own.files.items():
         (folder / name).write_text(content, encoding="utf-8")
@@ -98,7 +98,7 @@ def script_of(
     return manifests.render(
         "job.sh",
         name=experiment.name,
-        workers=experiment.workers,
+        workers=experiment.places,
         folder=folder,
         options=options,
         python=python,

@@ -75,8 +75,8 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
                 replace(node, host=one.host, port=one.port if ":" in host else node.port)
                 for node, one, host in zip(nodes, given, hosts, strict=True)
             ]
-    if hosts and len(hosts) != experiment.workers:
-        raise UsageError(f"--hosts: {len(hosts)} hosts for {experiment.workers} workers")
+    if hosts and len(hosts) != experiment.places:
+        raise UsageError(f"--hosts: {len(hosts)} hosts for {experiment.places} workers")
     return nodes
 
 

@@ -27,7 +27,7 @@ def check_data(experiment: Experiment, code: str | None, commands: Commands, log
         return
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
         file = Path(folder) / FILE
-        local = degan.settings.changed(experiment, peers=experiment.workers, security={})
+        local = degan.settings.changed(experiment, peers=experiment.places, security={})
         file.write_text(degan.settings.dump(local), encoding="utf-8")
         words = ["--config", str(file), "--dry-run"]
         words += [*(["--code", code] if code else []), *(["--run", str(run)] if run else [])]

@@ -90,7 +90,7 @@ class Plan:
     @property
     def workers(self) -> int:
         """Number of workers."""
-        return self.experiment.workers
+        return self.experiment.places
 
     @property
     def servers(self) -> int:
@@ -199,7 +199,7 @@ def make(
     program = servers.find(bus)
     isolated = _check_processes(isolated, per_process)
     if port is not None:
-        servers.check_ports(port, 1 if one_server else math.ceil(experiment.workers / (per_process or 1)))
+        servers.check_ports(port, 1 if one_server else math.ceil(experiment.places / (per_process or 1)))
     options = ["--bus", bus] if bus != "auto" else []
     options += ["--servers", "one"] if one_server else []
     options += ["--port", str(port)] if port is not None else []

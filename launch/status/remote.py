@@ -110,7 +110,7 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
         return visitor
 
     refused: UsageError | None = None
-    for worker in range(settings.workers):
+    for worker in range(settings.places):
         try:
             return Visitor(settings.name, settings.peers, *access_of(settings, worker))
         except UsageError as error:

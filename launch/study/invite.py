@@ -192,7 +192,7 @@ def _seat(experiment: Experiment, site: str) -> int:
     """The number of a seat. Raises UsageError: there is no such seat."""
     if site in experiment.seats:
         return experiment.seats.index(site)
-    if not experiment.seats and site.isdecimal() and int(site) < experiment.workers:
+    if not experiment.seats and site.isdecimal() and int(site) < experiment.places:
         return int(site)
-    known = ", ".join(experiment.seats) or f"0 to {experiment.workers - 1}"
+    known = ", ".join(experiment.seats) or f"0 to {experiment.places - 1}"
     raise UsageError(f"--site {site}: no such seat in peers.seats; there are {known}")

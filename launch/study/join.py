@@ -111,10 +111,10 @@ def run(
 
         verb = "is invited to" if is_check or unread else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
-        for line in [*disclosure(experiment), *protection.statement(experiment)]:
+        for line in [*disclosure(experiment.at_site(invited.worker)), *protection.statement(experiment)]:
             log.log(line)
         if page is not None:
-            _write_page(Path(page), experiment, log)
+            _write_page(Path(page), experiment.at_site(invited.worker), log)
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
@@ -251,6 +251,9 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
     """
     if (experiment.security.study, experiment.security.inputs) != (invited.study_identity, invited.inputs):
         raise UsageError("security: the invitation decides security.study and security.inputs; leave them out")
+
+    if experiment.seats and experiment.seats[invited.worker] != invited.site:
+        raise UsageError("run.test_sites: the organiser decides which sites train; leave it out")
 
     if experiment.bus.begin_with == 1 and (needed := _bus_of(invited).begin_with or experiment.workers) > 1:
         raise UsageError(

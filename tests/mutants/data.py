@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         "every worker trains on shard 0", SETUP, "Shard(source, parts[worker],", "Shard(source, parts[0],", SHARED_OUT
     ),
-    Mutant("workers train on the test part", SETUP, 'whole.read("train")', 'whole.read("test")', SHARED_OUT),
+    Mutant("workers train on the test part", SETUP, 'only else "train")', 'only else "test")', SHARED_OUT),
     Mutant(
         "workers with the same data train in the same order",
         SETUP,

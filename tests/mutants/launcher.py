@@ -41,7 +41,7 @@ MUTANTS = (
     Mutant(
         "the Redis of a task ends before the other workers",
         "launch/cluster/batch.py",
-        '        _await([meeting / f"{other}.ended" for other in range(settings.workers)], PART_S)\n',
+        '        _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)\n',
         "",
         "tests/launch/cluster/test_batch.py::test_the_redis_of_a_task_stays_until_the_others_have_ended",
     ),

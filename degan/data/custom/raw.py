@@ -144,7 +144,7 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     """
     if not len(datasets[0]):
         raise DataError("your dataset has no samples")
-    is_split = str(data.split.__struct_config__.tag) not in WITHOUT_LABELS and not data.is_external
+    is_split = str(data.split.__struct_config__.tag) not in WITHOUT_LABELS and _is_dealt(data)
     needs_labels = is_split or bool(data.classes or data.label_map)
     has_names = any(listed_classes(one, data) for one in datasets)
     if data.label_column == NONE or not (needs_labels or has_names or data.label_column):
@@ -162,6 +162,11 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     if needs_labels and data.label_column is None and isinstance(item, Mapping):
         warn_of_guess(key)
     return found
+
+
+def _is_dealt(data: Data) -> bool:
+    """Whether the samples are split among workers. Folds are cut from a reading of all parts as external data."""
+    return not data.is_external or data.folds is not None
 
 
 def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -> DataSet:
@@ -183,7 +188,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
         for place, part in enumerate(parts if key is not None else ()):
             if table := renumbering(listed_classes(part.dataset, data), names):
                 parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
-        if split not in WITHOUT_LABELS and not data.is_external:
+        if split not in WITHOUT_LABELS and _is_dealt(data):
             # The labels only deal out the samples, so the validation part needs none.
             why = f"data.split.kind: {split} needs class labels"
             classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
@@ -216,6 +221,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
         content=lambda: content,
         history=record,
         valid=None if valid is None else sources[2],
+        is_test_given=len(datasets) == 2,
     )
 
 

@@ -245,6 +245,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         history=now,
         changes=changes,
         valid=sources.get("valid") or None,
+        is_test_given=len(datasets) == 2,
     )
 
 

@@ -216,6 +216,7 @@ def _read(
         valid=valid,
         proposed=guesses.proposed,
         files=len(files) + len(labelled.valid),
+        is_test_given=labelled.is_test is not None,
     )
 
 

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from degan.runtime.secure_sum.fixed_point import BLOCK, FixedPoint, Update, blocks
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.identities import Identities, summary
-from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.provenance import training_seats
 
 SEED_BYTES, NONCE_BYTES = 32, 16
 
@@ -119,7 +119,7 @@ class Keyring:
     ):
         self._settings, self._identities, self._log = settings, identities, log
         self._study = settings.security.study or settings.name
-        self.seats, self.least = seats_of(settings), settings.privacy.least_sites(settings.workers)
+        self.seats, self.least = training_seats(settings), settings.privacy.least_sites(settings.workers)
         self._key = X25519PrivateKey.generate()
         identity, key = identities.key.public_key().public_bytes_raw(), self._key.public_key().public_bytes_raw()
         card = Card(self.seats[worker], weight, identity, key)

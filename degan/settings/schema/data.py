@@ -177,6 +177,13 @@ class Data(Settings, frozen=True):
     validation: Added[Annotated[float, msgspec.Meta(ge=0, le=0.5)]] = 0.0
     """Share of the training data that is held out by patient for [choosing the best
     round](evaluation.md#the-validation-part). Not used where the data has its own validation part."""
+    folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
+    """The number of [folds by patient](across.md#folds) for cross-validation."""
+    fold: Added[Natural | None] = None
+    """The fold that is the test part, from 0. Without a value: 0, if `folds` is set."""
+    earlier_runs: Private[tuple[Text, ...]] = ()
+    """This site's earlier run folders, in which it looks up the samples that [a given model](across.md#a-given-model)
+    was trained on. The folders beside the run's own are always searched."""
 
     @property
     def folder(self) -> str | None:
@@ -198,6 +205,11 @@ class Data(Settings, frozen=True):
     @property
     def is_private(self) -> bool:
         """Whether the part of one patient must not depend on the other patients."""
+        return False
+
+    @property
+    def is_test_only(self) -> bool:
+        """Whether its worker does not train, so that all samples are test samples."""
         return False
 
     @property
@@ -270,6 +282,8 @@ class RunData(Data, frozen=True):
         ancestor: the same of the run that `init_from` names; used until this run has a history.
         roots: the list of which `root` is one.
         external, private: as `is_external` and `is_private`.
+        test_only: as `is_test_only`.
+        is_outside: whether `run.test_sites` lists the worker, so that no model has trained on this data.
     """
 
     history: str = ""
@@ -277,6 +291,8 @@ class RunData(Data, frozen=True):
     roots: tuple[str, ...] = ()
     external: bool = False
     private: bool = False
+    test_only: bool = False
+    is_outside: bool = False
 
     @property
     def site_roots(self) -> tuple[str, ...]:
@@ -289,3 +305,7 @@ class RunData(Data, frozen=True):
     @property
     def is_private(self) -> bool:
         return self.private
+
+    @property
+    def is_test_only(self) -> bool:
+        return self.test_only

@@ -201,14 +201,16 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, data=RunData(**values))
 
     def at_site(self, worker: int) -> Experiment:
-        """The settings with the data of one worker, where `data.root` lists a folder for each."""
+        """The settings with the data of one worker: its folder of a list in `data.root`, and whether it only tests."""
         roots = self.data.site_roots
-        if not roots:
+        if not (roots or self.run.test_sites or self.run.evaluate_only):
             return self
-        if worker >= len(roots):
+        if roots and worker >= len(roots):
             raise SettingsError(f"data.root: lists {len(roots)} folders, and none for worker {worker}; add it")
         values = msgspec.structs.asdict(self.data)
-        values.update(root=roots[worker], roots=roots)
+        values.update({"root": roots[worker], "roots": roots} if roots else {})
+        is_outside = self.is_test_site(worker)
+        values.update(is_outside=is_outside, test_only=is_outside or self.run.evaluate_only)
         if values.get("history"):
             folder = Path(values["history"])
             run = folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
@@ -223,8 +225,22 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def workers(self) -> int:
-        """How many workers the experiment has."""
+        """How many workers train together. The test sites, which have the numbers after them, do not count."""
+        return self.places - (0 if self.run.evaluate_only else len(self.run.test_sites))
+
+    @property
+    def places(self) -> int:
+        """How many worker processes the experiment has, test sites included."""
         return self.peers if isinstance(self.peers, int) else len(self.peers)
+
+    @property
+    def test_workers(self) -> list[int]:
+        """The numbers of the workers of `run.test_sites`."""
+        sites = self.run.test_sites
+        return sorted({site if isinstance(site, int) else self.seats.index(site) for site in sites})
+
+    def is_test_site(self, worker: int) -> bool:
+        return worker in self.test_workers
 
     @property
     def checkpoint_every(self) -> int:
@@ -251,11 +267,13 @@ class Experiment(Settings, frozen=True, kw_only=True):
         if self.peers == []:
             raise SettingsError("peers: empty; list one Redis URL per worker, or give a number for the local launcher")
         self.bus.check(self.workers)
-        self.data.check(self.workers)
+        self.data.check(self.places)
         self.optimiser.check()
         self.check_networks()
         self._check_size()
         self._check_learner()
+        if self.run.evaluate_only:
+            return
         self._check_training()
         self._check_pretrained()
         self.mode.check(self)

@@ -105,7 +105,7 @@ class Saved:
         if stored == "mixture":
             return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
-        workers = range(settings.workers) if worker is None else (worker,)
+        workers = range(settings.places) if worker is None else (worker,)
         homes = {number: run / f"w{number}" for number in workers}
         if stored in model_names.OWN and worker is None:
             _check_one_owner(run, stored, [number for number, home in homes.items() if (home / stored).is_dir()])

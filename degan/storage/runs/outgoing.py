@@ -134,6 +134,11 @@ def _is_site(settings: Experiment) -> bool:
     return _has_peers(settings) and settings.security.study is not None
 
 
+def _only_tests(settings: Experiment) -> bool:
+    """Whether the worker does not train; for a test site these are the settings of `Experiment.at_site`."""
+    return settings.run.evaluate_only or settings.data.is_test_only
+
+
 def _is_custom(settings: Experiment) -> bool:
     """Whether the algorithm is the user's or one of the library, whose vectors the settings do not tell."""
     built_in = (Local, PartialExchange, Federated, MultiDiscriminator, Gossip, Cellular, OneShot)
@@ -568,6 +573,27 @@ KINDS = (
         lambda settings: _is_site(settings) and settings.run.share_classes,
     ),
     Kind(
+        ("lone_model",),
+        "the model that it has trained on its own data alone, for the other sites to test",
+        "`run.cross_test`, unless `run.share_lone_model: false`",
+        lambda settings: settings.run.cross_test and settings.run.share_lone_model,
+        kept="this site's lone model",
+    ),
+    Kind(
+        ("lone_state",),
+        "whether it is still training its lone model, and whether it shares it",
+        "`run.cross_test`",
+        lambda settings: settings.run.cross_test,
+        WithNoise.PUBLIC,
+    ),
+    Kind(
+        ("tests",),
+        "for each model that it has tested: the metrics with their intervals, the numbers of test samples and "
+        "patients, and how many samples it left out because the model has seen them",
+        "a study with `run.cross_test` or `run.evaluate_only`; a seat of `run.test_sites`",
+        lambda settings: _is_site(settings) and (settings.run.cross_test or _only_tests(settings)),
+    ),
+    Kind(
         ("progress",),
         "its step, and how many bytes it has sent and received",
         "with noise or a secure sum",
@@ -678,6 +704,8 @@ WITH_SECURE_SUM = frozenset(
     {"masked", "card", "seed", "masked_sums", "model", "asked", "final", "samples", "range", "digest", "report"}
     | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial", "decline"}
 )
+# The only kinds of a worker that does not train.
+WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "hello", "lease", "goodbye", "connection"})
 
 
 # --- its readers ----------------------------------------------------------------------------------------
@@ -687,6 +715,9 @@ def sent_in(settings: Experiment) -> list[Kind]:
     """The kinds that a worker of this experiment may send, and no others."""
     is_noisy = has_noise(settings)
     kinds = [kind for kind in KINDS if kind.names[0] in WITH_SECURE_SUM] if _is_secure(settings) else KINDS
+    if _only_tests(settings):
+        has_relay = _is_site(settings) or not settings.run.evaluate_only
+        kinds = [kind for kind in kinds if kind.names[0] in WITHOUT_TRAINING and has_relay]
     return [
         kind for kind in kinds if kind.is_sent(settings) and not (is_noisy and kind.with_noise is WithNoise.WITHHELD)
     ]

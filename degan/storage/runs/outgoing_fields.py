@@ -30,7 +30,7 @@ OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
 OF_METRIC = (
     *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks"),
-    *("cases", "patients", "left_out", "mean_of_batches", "best_step"),
+    *("cases", "patients", "left_out", "mean_of_batches", "best_step", "of_all_folds"),
 )
 # With the kind `by_class`, also these.
 OF_METRIC_BY_CLASS = ("classes", "counts")
@@ -103,11 +103,14 @@ OF_REPORT = {
     "samples": "samples",
     "verdict": "verdict",
     **OF_DETAILS,
+    "tests": "tests",
 }
 OF_PROVENANCE = ("experiment", "terms", "seat", "classes", "models", "is_taken")
 OF_VERDICT = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
 OF_PERSONAL = ("chosen", "why_not", "gain", "joint")
 OF_COMPARISON = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
+OF_TEST = ("model", "owner", "weights", "step", "cases", "patients", "seen", "metrics")
+OF_ESTIMATE = ("value", "low", "high", "better")
 
 
 def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -123,6 +126,10 @@ def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     yield from _unlisted(personal, OF_PERSONAL, "verdict")
     for comparison in (*(verdict.get(name) for name in ("overall", "own", "unseen")), personal.get("gain")):
         yield from _unlisted(comparison, OF_COMPARISON, "verdict")
+    for test in report.get("tests") or ():
+        yield from _unlisted(test, OF_TEST, "test")
+        for estimate in test.get("metrics", {}).values():
+            yield from _unlisted(estimate, OF_ESTIMATE, "test")
 
 
 def _unlisted(fields: Mapping[str, Any] | None, listed: Collection[str], message: str) -> Iterator[tuple[str, Any]]:

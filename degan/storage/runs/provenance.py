@@ -32,6 +32,8 @@ RESULT = "result"
 BEST, VALIDATION = "best", "validation"
 # The board of the common initial weights of a script.
 INITIAL = "initial"
+# The boards of a site's lone model, and of whether it is ready.
+LONE_MODEL, LONE_STATE = "lone_model", "lone_state"
 # These may change without making an earlier result that of another experiment.
 FREE = (
     *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
@@ -85,7 +87,12 @@ class Mark(NamedTuple):
 
 def seats_of(settings: Experiment) -> list[str]:
     """The name of each seat; its number where the seats have no names."""
-    return settings.seats or [str(worker) for worker in range(settings.workers)]
+    return settings.seats or [str(worker) for worker in range(settings.places)]
+
+
+def training_seats(settings: Experiment) -> list[str]:
+    """`seats_of` without the test sites."""
+    return seats_of(settings)[: settings.workers]
 
 
 def experiment_of(settings: Experiment) -> str:

@@ -13,6 +13,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs import outgoing, provenance
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.model_tests import ModelTest
 from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.site_details import ByClass, History
 from degan.storage.runs.verdict import Count, Verdict
@@ -36,6 +37,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         verdict: without the rows of the classes; None unless the study has `run.share_verdict`.
         provenance: None in a report of degan 0.2.0.
         has_failed: whether an error has ended the site. Its text stays there, because it may quote the data.
+        tests: of the models that it has tested without having trained them, and of its own beside these.
     """
 
     step: Count
@@ -47,6 +49,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     has_failed: bool = False
     history: History | None = None
     by_class: ByClass | None = None
+    tests: list[ModelTest] = []
 
 
 class Site(msgspec.Struct, frozen=True):

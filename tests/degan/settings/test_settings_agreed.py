@@ -39,6 +39,7 @@ PRIVATE = {
     "run.share_verdict",
     "run.share_curves",
     "run.share_classes",
+    *("run.test_sites", "run.share_lone_model", "data.earlier_runs"),
     "bus.keep_result_h",
     "bus.threads",
     "security.folder",
