@@ -1,8 +1,12 @@
-"""The private generator: eight noisy sums in five rounds.
+"""The private generator: nine noisy sums in five rounds.
 
-They give each class's count, its mean and covariance in a cosine basis, the radii at which these are clipped, and its
-mean pretrained features. A Gaussian for each class draws shapes. The leader then trains a small network to sharpen them
+They give each class's count; its mean, second moment and spectrum in a cosine basis; the clipping radii; and its mean
+pretrained features. A Gaussian for each class draws shapes. The leader then trains a small network to sharpen them
 until their features have the released means, which reads no data.
+
+Means and covariances are split into the part that all flips and turns preserve, the further part that mirroring
+preserves, and the rest. The symmetric parts have few dimensions and so little noise. Each part is denoised on its own,
+so data that is symmetric gains without `model.symmetry`, which only drops the other parts outright.
 
 Source: Harder et al., "Pre-trained Perceptual Features Improve Differentially Private Image Generation" (TMLR 2023).
 Departure: there a network learns from the feature means alone.
@@ -32,13 +36,18 @@ SHARES = {
     "feature centre": 0.04,
     "radius": 0.015,
     "feature means": 0.29,
-    "means": 0.17,
+    "means": 0.13,
     "spread": 0.015,
-    "moments": 0.43,
+    "spectra": 0.09,
+    "moments": 0.38,
 }
 # The shares of the images within the radii at which the means and the moments are clipped.
 OUTER, INNER = 0.8, 0.4
 BINS = 41
+# The least share of a band's energy that is added as independent noise.
+LEAST_REST = 0.2
+# Each symmetry includes the next one.
+SYMMETRIES = ("dihedral", "mirror", "none")
 REFINER_RATE, REFINER_CLASSES, OF_CLASS = 1e-2, 10, 12
 
 
@@ -48,17 +57,22 @@ class GeneratorRecipe(Recipe):
     def __init__(self, settings: PrivateGenerator, network: Generator):
         self._network, self._settings = network, settings
         self._basis, self._classes = Basis(network.channels, settings.symmetry), network.classes
+        kept = SYMMETRIES[: SYMMETRIES.index(settings.symmetry) + 1]
+        self._levels = [Basis(network.channels, symmetry) for symmetry in kept]
         # The norm of a white image.
         self._white = math.sqrt(network.channels) * SIDE
         self._radii = np.geomspace(0.5, 2 * self._white, BINS)
 
         classes, size = self._classes, self._basis.size
+        # For each coefficient, the number of its frequency band; and the number of coefficients in each band.
+        _, self._bands, self._band_sizes = np.unique(self._basis.bands, return_inverse=True, return_counts=True)
+        self._in_band = np.identity(len(self._band_sizes))[self._bands]
         self._features = features = 4 * network.channels + 4 * WIDTHS[0]
         stages: list[dict[str, tuple[int, ...]]] = [
             {"counts": (classes, 1), "centre": (1, size), "feature centre": (features,)},
             {"radius": (BINS,), "feature means": (classes, features)},
             {"means": (classes, size)},
-            {"spread": (BINS,)},
+            {"spread": (BINS,), "spectra": (classes, len(self._band_sizes))},
             {"moments": (classes, size, size)},
         ]
         self.stages = [[Release(name, SHARES[name], shape) for name, shape in stage.items()] for stage in stages]
@@ -78,6 +92,7 @@ class GeneratorRecipe(Recipe):
         return {
             "counts": np.ones((self._classes, 1)),
             "radius": np.ones(1),
+            "energies": np.zeros((self._classes, len(self._band_sizes))),
             "origin": np.zeros(self._features),
             "targets": np.zeros((self._classes, self._features)),
         }
@@ -113,9 +128,9 @@ class GeneratorRecipe(Recipe):
             return [by_class("counts", np.ones((len(labels), 1))), *centres]
         if stage == 1:
             return [histogram("radius"), by_class("feature means", unit(features - state["origin"]))]
-        if stage == 3:
-            return [histogram("spread")]
         scaled = offsets / state["radius"]
+        if stage == 3:
+            return [histogram("spread"), by_class("spectra", np.sqrt(scaled**2 @ self._in_band))]
         return [by_class("means", scaled) if stage == 2 else by_class("moments", scaled, scaled)]
 
     # --- from released values alone -----------------------------------------------------------
@@ -130,31 +145,77 @@ class GeneratorRecipe(Recipe):
         if stage == 1:
             return {"radius": self._quantile(sums["radius"], OUTER), "targets": sums["feature means"].values / counts}
         if stage == 2:
-            return {"means": state["means"] + basis.mean(state["radius"] * sums["means"].values / counts)}
+            scales = state["radius"] / counts
+            means = state["means"] + scales * sums["means"].values
+            return {"means": self._class_means(means, scales * sums["means"].deviation)}
         if stage == 3:
-            return {"radius": self._quantile(sums["spread"], INNER)}
-        return self._refined(state | {"roots": state["radius"] * self._roots(sums["moments"], counts)})
+            energies = state["radius"] ** 2 * self._energies(sums["spectra"], counts)
+            return {"radius": self._quantile(sums["spread"], INNER), "energies": energies}
+        roots = self._roots(sums["moments"], counts, state["energies"] / state["radius"] ** 2)
+        return self._refined(state | {"roots": state["radius"] * roots})
 
     def _quantile(self, histogram: Noised, share: float) -> np.ndarray:
         cumulative = np.where(histogram.values > 2.5 * histogram.deviation, histogram.values, 1e-9).cumsum()
         return np.array([np.interp(share * cumulative[-1], cumulative, self._radii)])
 
-    def _roots(self, noised: Noised, counts: np.ndarray) -> np.ndarray:
-        """The roots of the classes' covariances. What all classes share has less noise."""
-        basis, total = self._basis, counts.sum()
-        moments = [basis.moment(one) for one in noised.values]
-        edge = noised.deviation * math.sqrt(2 * basis.size / len(basis.moves))
-        pooled = np.sum(moments, axis=0) / total
-        common = _denoised(pooled, edge * math.sqrt(self._classes) / total)
-        # Each band of frequencies keeps the variance that denoising removes.
-        bands = basis.bands
-        common += np.diag(np.bincount(bands, np.diag(pooled - common))[bands] / np.bincount(bands)[bands])
+    def _class_means(self, means: np.ndarray, deviations: np.ndarray) -> np.ndarray:
+        """Denoise means (classes, size) whose noise has these standard deviations (classes, 1)."""
+        precisions = deviations**-2.0
+        common = (precisions * means).sum(axis=0, keepdims=True) / precisions.sum()
+        common = self._shrunk(common, np.array([[1 / precisions.sum()]]))
+        return common + self._shrunk(means - common, deviations**2)
+
+    def _shrunk(self, codes: np.ndarray, variances: np.ndarray) -> np.ndarray:
+        """A Wiener filter for codes (n, size) with noise variances (n, 1), by frequency band and symmetric part."""
+        bands, identity = self._bands, np.identity(self._basis.size)
+        weights, shrunk = 1 / variances, np.zeros_like(codes)
+        for projection in np.diff([level.mean(identity) for level in self._levels], axis=0, prepend=0):
+            part, dimensions = codes @ projection, np.bincount(bands, np.diag(projection))
+            power = np.bincount(bands, (weights * part**2).sum(axis=0)) / np.maximum(dimensions, 1)
+            signal = np.maximum(power - len(codes), 0)[bands] / weights.sum()
+            shrunk += part * signal / (signal + variances)
+        return shrunk
+
+    def _energies(self, noised: Noised, counts: np.ndarray) -> np.ndarray:
+        """The variance in each frequency band, (classes, bands), from the sums of the bands' amplitudes."""
+        amplitudes, noise = noised.values / counts, (noised.deviation / counts) ** 2
+        common = noised.values.sum(axis=0) / counts.sum()
+        signal = np.maximum(((amplitudes - common) ** 2 - noise).mean(axis=0), 0)
+        amplitudes = common + (amplitudes - common) * signal / (signal + noise)
+        # A variance that is too small misleads a classifier more than one that is too large.
+        amplitudes = np.maximum(amplitudes, noised.deviation * math.sqrt(self._classes) / counts.sum())
+        # The mean square of a Gaussian vector's norm exceeds its squared mean by about this factor.
+        return np.asarray(amplitudes**2 * (1 + 0.5 / self._band_sizes))
+
+    def _roots(self, noised: Noised, counts: np.ndarray, energies: np.ndarray) -> np.ndarray:
+        """The square roots of the class covariances: the moments give the main directions, `energies` the spectrum."""
+        total = counts.sum()
+        pooled = noised.values.sum(axis=0) / total
+        # The pooled moment has less noise than that of a class, so it is denoised separately.
+        common = self._denoised(pooled, noised.deviation * math.sqrt(self._classes) / total)
 
         roots = []
-        for moment, count in zip(moments, counts[:, 0], strict=True):
-            values, vectors = np.linalg.eigh(common + _denoised(moment / count - pooled, edge / count))
-            roots.append(vectors * np.sqrt(np.maximum(values, 0)))
+        for moment, count, energy in zip(noised.values, counts[:, 0], energies, strict=True):
+            values, vectors = np.linalg.eigh(common + self._denoised(moment / count - pooled, noised.deviation / count))
+            covariance = vectors * np.maximum(values, 0) @ vectors.T
+            # Independent noise fills each band up to its energy; the scaling below removes any excess.
+            explained = np.diag(covariance) @ self._in_band
+            rest = np.maximum(energy - explained, LEAST_REST * energy)
+            covariance += np.diag((rest / self._band_sizes)[self._bands])
+            roots.append(np.sqrt(energy / (explained + rest))[self._bands, None] * np.linalg.cholesky(covariance))
         return np.stack(roots)
+
+    def _denoised(self, moment: np.ndarray, deviation: float) -> np.ndarray:
+        """A second moment without the eigenvalues that noise of this standard deviation per entry would explain."""
+        parts = np.diff([level.moment(moment) for level in self._levels], axis=0, prepend=0)
+        noise_shares = np.diff([1 / len(level.moves) for level in self._levels], prepend=0)
+        denoised = np.zeros_like(moment)
+        for part, share in zip(parts, noise_shares, strict=True):
+            # The largest eigenvalue of the noise, by the semicircle law.
+            edge = deviation * math.sqrt(2 * len(moment) * share)
+            values, vectors = np.linalg.eigh(part)
+            denoised += vectors * (np.sign(values) * np.sqrt(np.maximum(values**2 - edge**2, 0))) @ vectors.T
+        return denoised
 
     def _refined(self, state: State) -> State:
         """The generator's tensors, after its refiner has been trained."""
@@ -186,9 +247,3 @@ def _pooled(maps: torch.Tensor) -> torch.Tensor:
     rim = maps.shape[-1] // 4
     middle = maps[:, :, rim:-rim, rim:-rim].mean(dim=(2, 3))
     return F.normalize(torch.cat([middle, (4 * maps.mean(dim=(2, 3)) - middle) / 3], dim=1))
-
-
-def _denoised(matrix: np.ndarray, edge: float) -> np.ndarray:
-    """Without the eigenvalues that noise, which reaches `edge`, would explain."""
-    values, vectors = np.linalg.eigh(matrix)
-    return np.asarray(vectors * (np.sign(values) * np.sqrt(np.maximum(values**2 - edge**2, 0))) @ vectors.T)

@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from degan.models.private_classifier import PrivateNetwork
-from degan.models.private_generator import Generator
+from degan.models.private_generator import Basis, Generator
 from degan.research.privacy import noisy_sum
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
 from degan.research.privacy.noisy_sum import NoisySum, Term, clipped_sum, secret_normal, weights_of
-from degan.research.privacy.recipe import tensors_of
+from degan.research.privacy.recipe import Noised, tensors_of
 from degan.settings.private_defaults import ROUNDS
 from degan.settings.schema.models import PrivateGenerator
 from tests.support.pretrained import RANDOM, random_resnet
@@ -79,6 +79,34 @@ def test_a_recipe_spends_its_budget_exactly(recipes, block):
     stages = recipes[block][0].stages
     assert len(stages) == ROUNDS[block]
     assert sum(release.share for stage in stages for release in stage) == pytest.approx(1, abs=1e-12)
+
+
+def test_noise_is_removed_from_symmetric_means_and_signal_is_kept_in_others():
+    recipe, random = GeneratorRecipe(PrivateGenerator(), Generator(1, 10)), np.random.default_rng(0)
+    basis = Basis(1, "dihedral")
+    asymmetric, noise = 10 * random.normal(size=(10, basis.size)), random.normal(size=(10, basis.size))
+    state = {"counts": np.ones((10, 1)), "radius": np.ones(1), "means": np.zeros_like(noise)}
+    errors = [
+        np.linalg.norm(recipe.take(2, state, {"means": Noised(means + noise, 1.0)})["means"] - means)
+        for means in (basis.mean(asymmetric), asymmetric)
+    ]
+    assert errors[0] < 0.5 * np.linalg.norm(noise)
+    assert errors[1] == pytest.approx(np.linalg.norm(noise), rel=0.03)
+
+
+def test_each_class_has_its_own_spectrum_where_noise_drowns_the_moments():
+    network, random = Generator(1, 2), np.random.default_rng(0)
+    recipe, labels = GeneratorRecipe(PrivateGenerator(refine_steps=0), network), np.arange(2000) % 2
+    is_low = Basis(1).bands < 7
+    deviations = np.where([is_low, ~is_low], 1.0, 0.3)
+    codes = deviations[labels] * random.normal(size=(2000, network.size))
+    state = recipe.start() | tensors_of(network) | {"counts": np.full((2, 1), 1000.0), "radius": np.array([20.0])}
+    for stage, deviation in ((3, 0.1), (4, 100.0)):
+        total = np.concatenate(
+            [clipped_sum(one, np.ones(2000)).ravel() for one in recipe.terms(stage, state, codes, labels)]
+        )
+        state |= recipe.take(stage, state, recipe.split(stage, total, deviation))
+    np.testing.assert_allclose(np.linalg.norm(state["roots"], axis=2), deviations, rtol=0.1)
 
 
 @pytest.mark.parametrize("noise_sites", [1, 3])
