@@ -60,6 +60,7 @@ def _generate(words: argparse.Namespace) -> int:
     run = Path(words.run)
     sampler = Sampler.load(run, words.worker if words.cell is None else words.cell, words.model, words.device)
     request = Request(
+        run=run,
         path=Path(words.out),
         kind="dataset" if words.dataset else kind,
         count=words.count,

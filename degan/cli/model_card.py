@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
+import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -42,6 +43,7 @@ from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import number, whole
+from degan.synthetic import guarantee
 
 _MOST_CLASSES = 30
 _RESAMPLING_S = 60.0
@@ -61,17 +63,27 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training(saved.settings, described.training, run, saved.chosen)
-    if saved.settings.has_epsilon:
-        promised = [
-            *training,
-            f"{protection.guarantee(saved.settings)} {protection.assumption(saved.settings)}",
-            protection.NOT_REVIEWED,
-        ]
+    # The settings in an export have one worker; its description has the number of sites.
+    if (own := guarantee.Guarantee.of(saved.settings, described.training.workers)) is not None:
+        promised = [*training, f"{own.statement} {own.assumption}", protection.NOT_REVIEWED]
         return _joined(title, _use(described), promised, ["None, because figures of real data would have no noise."])
     use = list(_use(described))
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
         use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
-    return _joined(title, use, training, _figures(saved, run))
+    return _joined(title, use, [*training, *_inherited(saved, run)], _figures(saved, run))
+
+
+def _inherited(saved: Saved, run: Path) -> list[str]:
+    """The lines on the guarantee of a model that was trained on a private synthetic dataset alone."""
+    try:
+        found = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
+    except guarantee.NotInheritedError as error:
+        print(f"degan.export: {error}", file=sys.stderr)
+        return []
+    if found is None:
+        return []
+    promise = f"{guarantee.INHERITED} {found.statement} {found.assumption}"
+    return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
 
 
 def of_script(origin: Origin, run: Path) -> str:

@@ -2,7 +2,7 @@
 
 The card leaves the site with the images. Of the user's text it has only the names of classes and of the algorithm: no
 path, address, site name or run name. It does not say which samples are near-copies, since that would point at them.
-With `privacy.epsilon` it has nothing that depends on the real images; the checks are only printed.
+A card with a differential privacy guarantee has nothing that depends on the real images; the checks are only printed.
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from degan.storage.runs import protection
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import Sampler
+from degan.synthetic.guarantee import INHERITED, Guarantee
 from degan.synthetic.membership import LEAST_PAIRS, Membership
 from degan.synthetic.reals import Reals
 from degan.synthetic.usefulness import Utility
@@ -33,8 +35,7 @@ configs:
   data_files:
   - split: train
     path: "*/*.png"
-  drop_labels: false
----"""
+  drop_labels: false"""
 
 _NO_GUARANTEE = (
     "**None of this is a privacy guarantee.** The checks below find some kinds of leakage; passing them does not make "
@@ -53,6 +54,7 @@ class Card:
         folders: the name of each class's folder.
         counts: by label, the number of images.
         is_filtered: whether near-copies were dropped.
+        guarantee: of the generator, or inherited from its training data.
     """
 
     sampler: Sampler
@@ -64,15 +66,19 @@ class Card:
     is_filtered: bool = False
     membership: Membership | None = None
     utility: Utility | None = None
+    guarantee: Guarantee | None = None
 
-    def text(self) -> str:
-        """The card as Markdown."""
+    def text(self, dataset: Path) -> str:
+        """The card as Markdown; `dataset` is the folder with all other files."""
+        header = [_HEADER]
         sections = {"Classes": self._classes(), "How it was made": self._making()}
-        if self.sampler.settings.has_epsilon:
-            maker, promise = "a private generator", f"**{protection.guarantee(self.sampler.settings)}**"
-            sections["The guarantee"] = self._guarantee()
+        maker = "a private generator" if self.sampler.settings.has_epsilon else "a GAN"
+        if self.guarantee is not None:
+            header.append(self.guarantee.header_line(dataset))
+            promise = f"**{self.guarantee.statement}**"
+            sections["The guarantee"] = self._guarantee(self.guarantee)
         else:
-            maker, promise = "a GAN", _NO_GUARANTEE
+            promise = _NO_GUARANTEE
             sections |= {
                 "Utility": self._utility(),
                 "Copy check": self._copies(),
@@ -82,7 +88,7 @@ class Card:
         channels, height, width = self.sampler.sample_shape
         kind = {1: "grey", 3: "colour"}.get(channels, f"{channels}-channel")
         blocks = [
-            _HEADER,
+            "\n".join([*header, "---"]),
             "# Synthetic images",
             f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from {maker}.",
             promise,
@@ -95,9 +101,10 @@ class Card:
         """One line for each check, for the terminal."""
         checks = {"utility": self._utility(), "copy check": self._copies(), "membership test": self._membership()}
         lines = [f"{name}: {next(paragraphs).replace('**', '')}" for name, paragraphs in checks.items()]
-        if not self.sampler.settings.has_epsilon:
+        if self.guarantee is None:
             return lines
-        return [f"guarantee: {protection.guarantee(self.sampler.settings)}", _NOT_ON_CARD, *lines]
+        promise = f"guarantee: {self.guarantee.statement}"
+        return [promise, _NOT_ON_CARD, *lines] if self.sampler.settings.has_epsilon else [promise, INHERITED]
 
     def _classes(self) -> Iterator[str]:
         names = self.sampler.classes or self.folders
@@ -125,10 +132,11 @@ class Card:
             ]
         )
 
-    def _guarantee(self) -> Iterator[str]:
+    def _guarantee(self, guarantee: Guarantee) -> Iterator[str]:
+        origin = "The generator is computed from clipped sums with Gaussian noise alone."
         yield (
-            "The generator is computed from clipped sums with Gaussian noise alone. Any number of samples, and any "
-            f"model that is trained on them, has the same guarantee. {protection.assumption(self.sampler.settings)}"
+            f"{origin if self.sampler.settings.has_epsilon else INHERITED} Any number of samples, and any model that "
+            f"is trained on them alone, has the same guarantee. {guarantee.assumption}"
         )
         yield (
             "This card has no utility, copy check or membership test, because measurements on the real images have no "
@@ -138,7 +146,7 @@ class Card:
             "Other releases from the same patients, and a patient at several sites: their epsilons accumulate.",
             "A patient with several images that the site's data does not name as one patient.",
             "What holds for many patients, such as the look of a class; the settings and the class names.",
-            "A choice among several generators or sets by measurements on the real images.",
+            "A choice of generator, settings or set by measurements on the real images.",
             "Whether the images are correct in their field. They show size, position and colour, not fine detail.",
         ]
         yield "It does not cover:"

@@ -12,6 +12,7 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
 from degan.errors import UsageError
+from degan.models.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import portable
 from degan.storage.artifacts.rebuilding import generated
@@ -55,6 +56,11 @@ class Sampler:
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
             raise UsageError(f"worker {saved.worker} has trained a classifier, which generates nothing")
+        if isinstance(saved.network, PrivateGenerator) and not saved.network.roots.any():
+            raise UsageError(
+                f"the private generator of worker {saved.worker} is incomplete after step {saved.step}, and would draw "
+                "no usable images; resume the run until it finishes"
+            )
         place = for_command(device, saved.settings.device)
         saved.move_to(place)
         mixture, is_conditional = saved.mixture, saved.settings.conditional

@@ -14,7 +14,7 @@ from degan.errors import UsageError
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import Samples
-from degan.synthetic import membership, usefulness
+from degan.synthetic import guarantee, membership, usefulness
 from degan.synthetic.card import Card, copies_found
 from degan.synthetic.copies import CopyCheck, Replacer
 from degan.synthetic.drawing import Sampler
@@ -33,11 +33,13 @@ class Request:
     """What the user asks for.
 
     Attributes:
+        run: the run folder or export that has the generator.
         kind: png, npz, folder or dataset.
         labels: the classes to draw, in turn.
         data: where the training data is; None for where the run had it.
     """
 
+    run: Path
     path: Path
     kind: str
     count: int
@@ -70,7 +72,10 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
 
     card = Card(sampler, request.seed, made.folders, is_filtered=request.drop_copies)
     given_up: list[int] = []
-    if (is_dataset or request.drop_copies) and (reals := _reals(sampler, request, note)):
+    card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
+    # Synthetic training data needs no protection, and is no measure of utility.
+    is_inherited = card.guarantee is not None and not sampler.settings.has_epsilon
+    if (is_dataset and not is_inherited or request.drop_copies) and (reals := _reals(sampler, request, note)):
         card.reals, card.copies = reals, CopyCheck(reals)
         if request.drop_copies:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
@@ -88,6 +93,18 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
     if is_dataset:
         return card.summary()
     return [] if card.copies is None else [f"copy check: {copies_found(card.copies, is_filtered=True)}"]
+
+
+def _guarantee(sampler: Sampler, request: Request, note: Note) -> guarantee.Guarantee | None:
+    """The generator's own guarantee, or the one that it inherits from its training data."""
+    settings = sampler.settings
+    if settings.has_epsilon:
+        return guarantee.Guarantee.of(settings)
+    try:
+        return guarantee.inherited(request.run, settings, request.data or settings.data, sampler.data_digest)
+    except guarantee.NotInheritedError as error:
+        note(str(error))
+        return None
 
 
 def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
@@ -147,11 +164,11 @@ def _write_dataset(path: Path, made: Samples, card: Card) -> None:
             card.counts.update(batch.labels.tolist())
             yield batch
 
-    def text() -> str:
+    def text(dataset: Path) -> str:
         if card.reals is not None:
             written = Batch(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
             card.utility = usefulness.measure(written, card.reals, len(made.classes), card.sampler.device)
             card.membership = membership.measure(card.sampler, card.reals, card.seed)
-        return card.text()
+        return card.text(dataset)
 
     samples.write_dataset(path, replace(made, batches=noting()), text)

@@ -1,31 +1,40 @@
 """Runs with `privacy.epsilon`: what leaves, what the ledger remembers, and that their models are ordinary ones."""
 
 import json
+import re
 import shutil
+import tempfile
 from collections import defaultdict
+from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
 import safetensors.torch
 import torch
+import yaml
 
 import config
 import degan
 from degan.cli import export, generate, privacy, record
 from degan.data.sources import dataset
 from degan.errors import SettingsError
+from degan.metrics import utility
 from degan.research.privacy import noisy_sum
 from degan.research.privacy.gaussian import mu_of
+from degan.research.privacy.generator_recipe import SHARES
+from degan.research.privacy.site import Site
 from degan.runtime import connect
 from degan.runtime.gate import Gate
 from degan.settings.loading import for_sites
+from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs import outgoing, protection
 from tests.support.pictures import make, save
 from tests.support.pretrained import RANDOM, random_resnet
 
 CLASSIFIER = {"classifier": {"name": "private", "features": RANDOM, "image_size": 16}}
 GENERATOR = {"model": {"name": "private", "features": RANDOM, "refine_steps": 1}}
+SMALL_RANGE = {"epsilon": 3, "secure_sum": 3, "colluders": 1, "value_range": 10}
 WRITES = ("publish", "send", "post", "put_state", "tell", "claim", "renew", "mark_finished", "leave_report")
 
 
@@ -33,6 +42,7 @@ WRITES = ("publish", "send", "post", "put_state", "tell", "claim", "renew", "mar
 def ledger(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("DEGAN_LEDGER", str(tmp_path / "ledger"))
+    monkeypatch.setattr(utility, "STEPS", 5)
     return tmp_path / "ledger"
 
 
@@ -79,6 +89,7 @@ def experiment(roots=("a", "b"), network=CLASSIFIER, **privacy):
         ({"privacy": {}}, "needs privacy.epsilon"),
         ({"privacy": {"budget": 3}}, "privacy.budget"),
         ({"privacy": {"epsilon": 3, "colluders": 1}}, "privacy.colluders"),
+        ({"peers": 3, "data": {"name": "digits"}, "privacy": SMALL_RANGE}, "privacy.value_range"),
     ],
 )
 def test_what_cannot_be_accounted_for_is_refused_by_name(change, named):
@@ -145,19 +156,64 @@ def captured(settings, out, monkeypatch):
     return found
 
 
+def handed_out(run, out):
+    """By name, the files that a site makes of a run for others."""
+    out.mkdir()
+    assert export.main([str(run), "--worker", "1", "--out", str(out / "model.safetensors")]) == 0
+    with safetensors.safe_open(out / "model.safetensors", "np") as file:
+        model = file.metadata(), {name: file.get_tensor(name).tobytes() for name in file.keys()}  # noqa: SIM118
+    (out / "model.safetensors").unlink()
+    if json.loads(model[0]["degan"])["kind"] == "generator":
+        assert generate.main([str(run), "--worker", "1", "--dataset", "--count", "6", "--out", str(out / "set")]) == 0
+    return {"model": model} | {path.relative_to(out): path.read_bytes() for path in out.rglob("*.*")}
+
+
 @pytest.mark.slow
-def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_path, monkeypatch):
+@pytest.mark.parametrize("network", [CLASSIFIER, GENERATOR], ids=["classifier", "generator"])
+def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_path, monkeypatch, network):
     real = noisy_sum.clipped_sum
     monkeypatch.setattr(noisy_sum, "clipped_sum", lambda term, weights: np.zeros_like(real(term, weights)))
     monkeypatch.setattr(noisy_sum, "secret_normal", lambda size: np.random.default_rng(size).normal(size=size))
-    settings = experiment(sites, GENERATOR, budget=9)
+    monkeypatch.setitem(ROUNDS, "classifier", 4)
+    settings = experiment(sites, network, budget=9)
+    settings["data"] |= {"window": [0, 4095]}
+    settings["run"]["checkpoint_every"] = 0
     without = captured(settings, tmp_path / "without", monkeypatch)
-    # The only patient of a class, with colour and another size.
-    save(sites[1] / "absent/7.png", np.full((50, 70, 3), (255, 0, 9), np.uint8))
+    without |= handed_out(tmp_path / "without", tmp_path / "files without")
+    # The only images of a class, with colour, 16 bits and another size.
+    save(sites[1] / "absent/700_a.png", np.full((50, 70, 3), (255, 0, 9), np.uint8))
+    save(sites[1] / "absent/700_b.png", np.arange(256, dtype=np.uint16).reshape(16, 16) * 99)
     with_one = captured(settings, tmp_path / "with", monkeypatch)
-    assert json.loads((tmp_path / "with/w1/data.json").read_text())["train"][2] == 1
-    assert {(0, "post"), (1, "send"), (1, "put_state"), (1, "renew")} <= without.keys()
-    assert [key for key in {*without, *with_one} if without[key] != with_one[key]] == []
+    with_one |= handed_out(tmp_path / "with", tmp_path / "files with")
+
+    counts = json.loads((tmp_path / "with/w1/data.json").read_text())
+    assert (counts["train"][2], counts["test"][2]) == (1, 1)
+    assert {(0, "post"), (1, "send"), (1, "put_state"), (1, "renew"), "model"} <= without.keys()
+    assert [key for key in {*without, *with_one} if without.get(key) != with_one.get(key)] == []
+
+
+@pytest.mark.slow
+def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, ledger, tmp_path, monkeypatch, capsys):
+    release, mu = Site.release, mu_of(3, 1e-5)
+
+    def after_a_crash(site, stage, state):
+        if stage == 1:
+            release(site, stage, state)
+        return release(site, stage, state)
+
+    with monkeypatch.context() as patch, pytest.raises(degan.RunError, match=r"privacy\.budget=3\.\d+") as raised:
+        patch.setattr(Site, "release", after_a_crash)
+        degan.train(experiment(sites[:1], GENERATOR), out=tmp_path / "run", processes=False)
+    repeated, last = SHARES["radius"] + SHARES["feature means"], SHARES["moments"]
+    (account,) = ledger.glob("*.json")
+    assert json.loads(account.read_text())["0"] == pytest.approx((1 + repeated - last) * mu**2)
+    assert generate.main([str(tmp_path / "run"), "--out", str(tmp_path / "grid.png")]) == 2
+    assert "incomplete" in capsys.readouterr().err
+
+    budget = float(re.search(r"privacy\.budget=([\d.]+\d)", str(raised.value))[1])
+    degan.train(experiment(sites[:1], GENERATOR, budget=budget), out=tmp_path / "run", processes=False, resume=True)
+    assert json.loads(account.read_text())["0"] == pytest.approx((1 + repeated) * mu**2)
+    assert generate.main([str(tmp_path / "run"), "--out", str(tmp_path / "grid.png")]) == 0
 
 
 @pytest.mark.slow
@@ -169,7 +225,8 @@ def test_a_private_classifier_is_an_ordinary_one_and_its_data_stays_charged(site
     assert run.network(1)(images).argmax(dim=1).tolist() == [0, 1]
     assert export.main([str(run.folder), "--out", str(tmp_path / "model.safetensors")]) == 0
     assert degan.load(tmp_path / "model.safetensors")(images).argmax(dim=1).tolist() == [0, 1]
-    assert "## Figures\n\nNone, because" in (tmp_path / "model.safetensors.md").read_text()
+    card = (tmp_path / "model.safetensors.md").read_text()
+    assert "## Figures\n\nNone, because" in card and "more than 8 bits" not in card
     charges = [json.loads(path.read_text())["0"] for path in ledger.glob("*.json")]
     assert charges == pytest.approx([mu_of(1000, 1e-5) ** 2] * 2)
 
@@ -187,7 +244,7 @@ def test_a_private_classifier_is_an_ordinary_one_and_its_data_stays_charged(site
 
 
 @pytest.mark.slow
-def test_a_private_dataset_has_its_guarantee_and_no_figure_of_the_data(sites, tmp_path, capsys):
+def test_a_private_dataset_has_a_guarantee_which_a_gan_on_it_alone_inherits(sites, tmp_path, capsys):
     run = degan.train(experiment(sites[:1], GENERATOR, epsilon=200), out=tmp_path / "run", processes=False)
     words = [str(run.folder), "--dataset", "--count", "30", "--out"]
     assert generate.main([*words, str(tmp_path / "set"), "--drop-copies"]) == 2
@@ -200,6 +257,28 @@ def test_a_private_dataset_has_its_guarantee_and_no_figure_of_the_data(sites, tm
     with np.load(tmp_path / "set.npz") as drawn:
         means = [drawn["images"][drawn["labels"] == label].mean() for label in (0, 1)]
     assert means == pytest.approx([40, 200], abs=25)
+
+    def cards_of(name, **changes):
+        """Of a GAN on the private dataset: whether its dataset's card and its model card have the guarantee."""
+        data = {"name": "folder", "root": str(tmp_path / "set"), "batch_size": 4}
+        gan = {"name": "gan", "data": data, "model": {"name": "mlp", "hidden": 8}, "mode": {"name": "local"}}
+        gan["run"] = {"steps": 1, "evaluate_every": 0, "snapshot_every": 0}
+        folder, out = tmp_path / name, Path(tempfile.mkdtemp(dir=tmp_path))
+        if changes or not folder.exists():
+            degan.train(gan | changes, out=folder, processes=False, resume=folder.exists())
+        assert generate.main([str(folder), "--dataset", "--count", "4", "--out", str(out)]) == 0
+        assert export.main([str(folder), "--out", str(out / "model.safetensors")]) == 0
+        cards = [(out / name).read_text() for name in ("README.md", "model.safetensors.md")]
+        has_record = "differential_privacy" in yaml.safe_load(cards[0].split("---")[1])
+        assert ("does not repeat" in capsys.readouterr().err) != has_record
+        return [has_record, *("epsilon 200 and delta 1e-05" in card for card in cards)]
+
+    assert cards_of("gan") == [True] * 3
+    assert cards_of("warm", init_from=str(tmp_path / "gan")) == [False] * 3
+    real = save(tmp_path / "set/dark/real.png", np.zeros((32, 32), np.uint8))
+    assert cards_of("mixed") == [False] * 3
+    real.unlink()
+    assert cards_of("mixed", run={"steps": 2, "evaluate_every": 0}) == [False] * 3, "it has seen the real image"
 
 
 @pytest.mark.slow
@@ -217,3 +296,6 @@ def test_sites_share_the_noise_under_a_secure_sum(sites, ledger, tmp_path, monke
     assert "masked" in kinds and not kinds & {"result", "samples", "losses", "metrics"}
     light = run.network(2)(torch.zeros(1, run.network(2).latent), torch.tensor([1]))
     assert (light.mean().item() + 1) * 127.5 == pytest.approx(200, abs=25)
+    for source, name in ((run.folder, "a.safetensors"), (tmp_path / "a.safetensors", "b.safetensors")):
+        assert export.main([str(source), "--out", str(tmp_path / name)]) == 0
+        assert "at most 1 of the 3 sites" in (tmp_path / f"{name}.md").read_text()

@@ -1,0 +1,137 @@
+"""The differential privacy guarantee of a synthetic dataset, and of the models that are trained on it alone.
+
+Post-processing costs no privacy. So the card of a private dataset records its guarantee in its YAML header, with a
+SHA-256 of its files. A run inherits the guarantee if it has read exactly these files, and nothing else. The record is
+the claim of whoever wrote the dataset: the digest detects changed files, but it is not a signature.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from degan.data import history
+from degan.data.sources import prepare
+from degan.errors import UsageError
+from degan.settings import Experiment
+from degan.settings.schema.base import Positive
+from degan.settings.schema.data import Data
+from degan.settings.schema.models import AnyOwn
+from degan.settings.schema.privacy import Epsilon, Privacy
+from degan.storage.artifacts.samples import CARD
+from degan.storage.runs import protection
+from degan.utils.paths import expand
+
+KEY = "differential_privacy"
+INHERITED = "All training data is a private synthetic dataset, whose guarantee holds here too."
+
+
+class NotInheritedError(Exception):
+    """The training data has a guarantee, but the run does not inherit it."""
+
+    def __init__(self, reason: str):
+        super().__init__(
+            f"the card does not repeat the privacy guarantee of the training data, because {reason}; train a new run "
+            "with built-in networks on the unchanged dataset alone"
+        )
+
+
+class Guarantee(msgspec.Struct, frozen=True):
+    """The privacy parameters of the run that has read the real images."""
+
+    epsilon: Epsilon
+    delta: Annotated[float, msgspec.Meta(gt=0, lt=1)]
+    sites: Positive
+    colluders: Positive | None
+
+    @classmethod
+    def of(cls, settings: Experiment, sites: int | None = None) -> Guarantee | None:
+        """The guarantee of a run with `privacy.epsilon`; `sites` overrides its number of workers."""
+        privacy = settings.privacy
+        if privacy.epsilon is None:
+            return None
+        return cls(privacy.epsilon, privacy.delta, sites or settings.workers, privacy.colluders)
+
+    @property
+    def statement(self) -> str:
+        """The epsilon, and what it means."""
+        return protection.guarantee(self._settings)
+
+    @property
+    def assumption(self) -> str:
+        """Whom the guarantee trusts."""
+        return protection.assumption(self._settings)
+
+    @property
+    def _settings(self) -> Experiment:
+        privacy = Privacy(epsilon=self.epsilon, delta=self.delta, colluders=self.colluders)
+        return Experiment(name="private", peers=self.sites, data=Data("folder"), privacy=privacy)
+
+    def header_line(self, dataset: Path) -> str:
+        """The record for the card's header, once all other files of the dataset are written."""
+        return f"{KEY}: {msgspec.json.encode(_Record(self, _digest(dataset))).decode()}"
+
+
+class _Record(msgspec.Struct):
+    guarantee: Guarantee
+    sha256: str
+
+
+def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | None) -> Guarantee | None:
+    """The guarantee that a model inherits from its training data; None if that has none, or is not on this machine.
+
+    Args:
+        run: the run folder.
+        data: the run's data settings, perhaps with another root.
+        data_digest: of the training data, from the model's checkpoint.
+
+    Raises:
+        NotInheritedError: the dataset has changed, or the run may have learnt from other data.
+    """
+    if data.name != "folder" or not isinstance(data.root, str):
+        return None
+    try:
+        dataset = expand(data.root, "data.root")
+        line = re.search(rf"^{KEY}: (.*)$", (dataset / CARD).read_text(encoding="utf-8"), re.MULTILINE)
+    except (OSError, ValueError, UsageError):
+        return None
+    if line is None:
+        return None
+
+    other_sources = {
+        "the run starts from the weights of another run (init_from)": bool(settings.init_from),
+        "the sites have their own data (data.split.kind: own)": settings.workers > 1 and not settings.deals_samples,
+        "the run has custom code": settings.mode.is_own or isinstance(settings.classifier or settings.model, AnyOwn),
+    }
+    for reason, applies in other_sources.items():
+        if applies:
+            raise NotInheritedError(reason)
+
+    try:
+        record = msgspec.json.decode(line[1], type=_Record)
+        if record.sha256 != _digest(dataset):
+            raise NotInheritedError("files of the dataset were added, changed or removed after it was written")
+        histories = [history.of_home(home) for home in run.glob("w[0-9]*")]
+        digests = {data_digest, prepare(data).digest}
+    except (OSError, UsageError, msgspec.MsgspecError) as error:
+        raise NotInheritedError(f"the dataset or its card cannot be read ({error})") from None
+    # A resumed run keeps the digests of its earlier data.
+    digests |= {digest for one in histories if one is not None for digest in one.digests}
+    if len(digests) > 1 or not any(histories) or any(one.inherited for one in histories if one is not None):
+        raise NotInheritedError("the run has also read other data, or has no record of its data")
+    return record.guarantee
+
+
+def _digest(dataset: Path) -> str:
+    """SHA-256 of the names and contents of a dataset, except its card and the hidden files, which degan never reads."""
+    digest = hashlib.sha256()
+    for parts in sorted(path.relative_to(dataset).parts for path in dataset.rglob("*")):
+        if parts != (CARD,) and not any(part.startswith(".") for part in parts):
+            path = dataset.joinpath(*parts)
+            digest.update("/".join(parts).encode(errors="surrogateescape") + b"\0")
+            digest.update(hashlib.sha256(path.read_bytes() if path.is_file() else b"").digest())
+    return digest.hexdigest()
