@@ -93,6 +93,11 @@ def _check_noise(privacy: Privacy, workers: int) -> None:
             raise SettingsError(f"privacy.{name}: has no effect without privacy.epsilon; set that, or leave it out")
     if privacy.colluders is not None and not privacy.has_secure_sum:
         raise SettingsError("privacy.colluders: sites share the noise only with privacy.secure_sum; set that too")
+    if privacy.colluders is not None and privacy.value_range < defaults["value_range"]:
+        raise SettingsError(
+            "privacy.value_range: with privacy.colluders it must not be lowered, because a site that declines a round "
+            "would reveal something about a sum that has only part of the noise; leave it out"
+        )
     if privacy.noise_sites(workers) < 1:
         least = privacy.least_sites(workers)
         raise SettingsError(f"privacy.colluders: a sum may have only {least} sites; set it below that")

@@ -37,7 +37,7 @@ def run(
     if unread:
         failures.append(f"the data was not read: {unread}")
     elif dry_run():
-        failures.append("the data or the networks cannot be used; see the line above")
+        failures.append("this site cannot start; the error above gives the cause and the fix")
     if failures:
         raise UsageError("\n".join(failures))
     log.log("This site is ready, and nothing of the list was sent. Without --check the same command takes part.")

@@ -143,6 +143,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         needed = needs_of(settings, learner, found)
         time_s = optional(settings.mode).local_time_s
         work = f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps"
+        work = "sends its noised sums once" if settings.has_epsilon else work
         log(
             f"per round a worker receives {needed.step_bytes / 1e6:,.3f} MB and sends "
             f"{link.layout.payload_bytes(answer_kind(settings)) / 1e6:,.3f} MB; {needed}; this worker {work} per round"

@@ -171,9 +171,10 @@ def of_checkpoint(
         untrained=settings.keep_local if is_organiser else (),
     )
     steps = preprocessing.of_run(settings.data, sample_shape, record, found, is_current)
-    if settings.has_epsilon and settings.data.window:
-        # Which kinds of values the site has is no public fact.
-        steps = steps.with_window(settings.data.window)
+    if settings.has_epsilon:
+        # The site's pixel formats are not public. Without a window it can only have trained on 8-bit images.
+        steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
+        steps = steps.with_window(settings.data.window) if settings.data.window else steps
     return Description(
         kind=kind,
         classes=classes,

@@ -176,11 +176,11 @@ def has_other_labels(path: Path) -> bool:
     return True
 
 
-def write_dataset(path: Path, samples: Samples, card: Callable[[], str]) -> None:
+def write_dataset(path: Path, samples: Samples, card: Callable[[Path], str]) -> None:
     """One folder a class, `metadata.csv` and `README.md`, in a new or empty folder.
 
     Args:
-        card: gives the text of `README.md`, after the last sample.
+        card: returns the text of `README.md`, given the folder with all other files.
 
     Raises:
         UsageError: points, a folder that is not empty, or a disk that is too small.
@@ -190,7 +190,7 @@ def write_dataset(path: Path, samples: Samples, card: Callable[[], str]) -> None
     check_empty(path)
     with _filling(path, lambda: names) as temporary:
         _write_images(temporary, samples, path, in_folders=True)
-        (temporary / CARD).write_text(card(), encoding="utf-8")
+        (temporary / CARD).write_text(card(temporary), encoding="utf-8")
         names = os.listdir(temporary)
 
 
