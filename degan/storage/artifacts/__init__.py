@@ -1,1 +1,1 @@
-"""The products of a run: checkpoints, saved generators, mixtures, pictures, files for other programs."""
+"""The products of a run: checkpoints, saved generators, mixtures, images, exports."""

@@ -56,7 +56,7 @@ class AsCalled(nn.Module):
 
 
 def main_output(outputs: Any) -> torch.Tensor:
-    """A model's `logits`, or else the first tensor of its outputs that is no scalar. Raises UsageError."""
+    """A model's `logits`, or else the first tensor of its outputs that is not a scalar. Raises UsageError."""
     found = [one for one in tree_leaves(getattr(outputs, "logits", outputs)) if isinstance(one, torch.Tensor)]
     if not found:
         raise UsageError(f"your model returns a {type(outputs).__name__}; return a tensor, or a tuple or dict of them")
@@ -78,7 +78,7 @@ class _CalledError(UsageError):
 
 
 def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: Any) -> AsCalled:
-    """The first call of the model by a loss, which then goes no further: the targets may be missing.
+    """Capture a loss's first call of the model, and abort the loss there, because the targets may be missing.
 
     Raises:
         UsageError: the loss fails before that call, or makes none.
@@ -117,7 +117,7 @@ def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
     called = observed(step, network, batch)
 
     def place_of(tensor: torch.Tensor) -> int | None:
-        """Equal values prove nothing: a loss may clamp or replace others than these."""
+        """Compares storage, not values: a loss may clamp or replace values that this batch happens to lack."""
         same = (tensor.is_set_to(one) and one._version == version for one, version in given)
         return next((place for place, is_same in enumerate(same) if is_same), None)
 

@@ -1,11 +1,11 @@
-"""Checkpoints: one folder for each step, complete or absent, read without executing anything.
+"""Checkpoints: one folder for each step, written atomically and read without executing anything.
 
     checkpoints/000500/model.safetensors      generator.*, discriminator.*, ema.*; the class names as metadata
                        optimiser.safetensors  Adam's moments, random generators, the mode's arrays
                        manifest.json          step, counters, data position, cursors, sha256 of the files
     frozen-DIGEST.safetensors                 frozen parameters that the checkpoints leave out, where they are saved
 
-A checkpoint is on the disk before it has its name. A folder whose files do not have the checksums of its manifest is
+A checkpoint is synced to disk before it is renamed. A folder whose files do not match the checksums of its manifest is
 skipped and logged.
 """
 
@@ -45,7 +45,7 @@ MODEL, OPTIMISER, MANIFEST = "model.safetensors", "optimiser.safetensors", "mani
 FROZEN, FROZEN_FILE = "frozen_digest", "frozen-{}.safetensors"
 # Marks a checkpoint that is kept only as the best one.
 ONLY_BEST = "only-best"
-# How many workers there are, among what all agree on.
+# The key of the number of workers in the agreed settings.
 SEATS = "peers (how many)"
 STUDY = "security.study"
 
@@ -57,7 +57,7 @@ class Checkpoint:
     Attributes:
         step: the last step before the checkpoint.
         model, optimiser: tensors by name.
-        values: everything small; plain JSON values.
+        values: small state, as plain JSON values.
         agreed: the settings of its experiment (`config.agreed`).
         frozen: the parameters that `model` leaves out, where they are to be saved once; `values` has their digest.
         home: the worker's folder, of a checkpoint that was read.
@@ -100,7 +100,7 @@ class Checkpoints:
     Args:
         folder: usually RUN/wN/checkpoints.
         keep: how many of the newest checkpoints stay.
-        log: called with one line for a person.
+        log: called with a message for the user.
         keeps_best: whether the best checkpoint stays as well.
         written: called with each file after its write; may raise OSError, as a full disk does.
         hides_best: whether `whole_steps` leaves out a checkpoint that stays only because it is the best. The other
@@ -206,7 +206,7 @@ class Checkpoints:
     def whole_steps(self) -> list[int]:
         """Steps of the checkpoints whose files have the checksums of their manifest. Raises as `steps`.
 
-        Only for the worker that writes them.
+        Only the worker that writes them may call this.
         """
         restore_earlier(self.folder)
         whole = [step for step in self.steps() if self._is_whole(step)]
@@ -325,12 +325,12 @@ def check_same_data(
     history: History | None = None,
     changes: str = "",
 ) -> None:
-    """Refuse a checkpoint of other data: two data sets would be on one curve. Data that has grown is the same data.
+    """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
     Args:
         step, values: of the checkpoint.
-        log: is told that the checkpoint, of an earlier version, does not name its data, or that the data has grown.
-        history, changes: as of `degan.data.data_set.DataSet`.
+        log: called if the checkpoint is too old to name its data, or if the data has grown.
+        history, changes: as in `degan.data.data_set.DataSet`.
 
     Raises:
         UsageError: names both.

@@ -64,7 +64,7 @@ def legible(name: str) -> str:
 
 
 def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> None:
-    """Write a line. A long one loses its middle, because similar names often differ at their end."""
+    """Write a line. A long one is shortened in the middle, because similar names often differ at their end."""
     fitting, kept = text, min(len(text), width)
     while kept > 2 and _font().getlength(fitting) > width - 2 * _MARGIN:
         kept -= 1
@@ -88,5 +88,5 @@ def _has_glyph(character: str) -> bool:
     font = _font()
     if not character.isprintable() or not isinstance(font, ImageFont.FreeTypeFont):
         return False
-    # U+FFFF is no character, so it is drawn as the font's placeholder.
+    # U+FFFF is a noncharacter, so it is drawn as the font's placeholder.
     return bytes(font.getmask(character)) != bytes(font.getmask("\uffff"))

@@ -42,7 +42,7 @@ def portable(names: Sequence[str]) -> list[str]:
     has_test = any(_LIKE_TEST.fullmatch(word) for word in words)
     wanted = [_without_parts(name, has_test) for name in cleaned]
 
-    # A name that needs no change has the first right to its folder.
+    # A name that needs no change has priority for its folder.
     taken: set[str] = set()
     for index in sorted(range(len(names)), key=lambda index: wanted[index] != names[index]):
         while wanted[index].casefold() in taken:

@@ -1,4 +1,4 @@
-"""What a model says about itself: its classes, its inputs and their preprocessing, its outputs, and how it is built.
+"""A model's description: its classes, its inputs and their preprocessing, its outputs, and how it is built.
 
 A checkpoint's description follows from the records of its run. An export carries it as JSON, so the file needs no run
 folder. It leaves the site with the file: it has no path, no address, no name of a run or a site, and of the data
@@ -40,7 +40,7 @@ from degan.training.task import has_classes
 # The key in a file's metadata.
 KEY = "degan"
 FORMAT = 1
-# The settings that decide neither what a network is nor which data it takes; and those of the data that do.
+# The settings that affect neither the network nor its inputs; and the data settings that do.
 _OF_TRAINING = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
 _OF_DATA = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
 _TRIED = 5
@@ -95,7 +95,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         classes: how many; 1 for a model without classes.
         class_names: in the order of the outputs; empty where the run does not record them.
-        sample_shape: as of `degan.data.base.Source`.
+        sample_shape: as in `degan.data.base.Source`.
         inputs: empty for a custom model whose call has not been traced.
         scaling: the rule of the values in words; "" where the run does not record it.
         settings: the part of the experiment that builds the network.
@@ -122,7 +122,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         return dict(json.loads(msgspec.json.encode(self)))
 
     def as_metadata(self) -> dict[str, str]:
-        """The texts of a file's metadata: the whole, and beside it what most programs need."""
+        """A file's metadata: the full description, and separate entries for what most programs need."""
         metadata = named_classes.as_metadata(self.class_names)
         if self.sample_shape:
             metadata["sample_shape"] = json.dumps(self.sample_shape)
@@ -142,7 +142,7 @@ def of_checkpoint(
     classes: int,
     class_names: Sequence[str],
 ) -> Description:
-    """The description of a model in the worker's folder `home`. A damaged record counts as none."""
+    """The description of a model in the worker's folder `home`. A damaged record is ignored."""
     try:
         record = history.of_home(home)
     except DataError:
@@ -161,7 +161,7 @@ def of_checkpoint(
     # A checkpoint of one_shot is a teacher.
     is_teacher = settings.mode.traits.distils and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
-    # A warm start may have brought the other classes along.
+    # The initial weights of a warm start may know the other classes.
     has_gaps = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon
     counts = _counts(settings, home, training.worker, found) if has_gaps else ()
     training = msgspec.structs.replace(
@@ -286,5 +286,5 @@ def _meaning(
     candidates: list[Outputs] = ["probabilities", "sigmoids", "logits"]
     errors = {one: float((probabilities_of(written, one) - expected).abs().max()) for one in candidates}
     best = min(errors, key=errors.__getitem__)
-    # Sigmoids that have been rounded to 1 no longer tell their logits.
+    # Sigmoids that have been rounded to 1 no longer determine their logits.
     return best if errors[best] < 1e-3 else "values"

@@ -1,4 +1,4 @@
-"""A model of a run as others get it: a file, or a network, that describes itself."""
+"""Exports a model of a run as a self-describing file or network."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from degan.storage.artifacts.description import Description, with_outputs
 from degan.storage.artifacts.saved import Saved, check_no_choice
 from degan.storage.runs.model_names import Name
 
-# The answers to so many random inputs are compared.
+# The number of random inputs on which the outputs are compared.
 TRIED = 5
 SEED = 1
 
 
 def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
-    """Write the network as its author wrote it, in the format of the ending of `out`; `saved` stays as it is.
+    """Write the network as its author wrote it, in the format of `out`'s suffix; `saved` is unchanged.
 
     Returns:
         The description in the file, and how far its outputs are from the network's; None where they cannot be compared.
@@ -40,7 +40,7 @@ def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
 
     described = _described(saved)
     with without_corrections(saved.network):
-        # Logits may have any size.
+        # Logits may have any magnitude.
         is_relative = described.kind != "generator"
         return described, formats.write(saved.network, _trial_inputs(saved), out, is_relative, described.as_metadata())
 

@@ -1,8 +1,8 @@
 """A network as a file for other programs: ONNX, TorchScript, or its tensors alone.
 
-The file's answers are compared with those of the network. Only then the file has its name.
+The file gets its final name only after its outputs have been compared with the network's.
 
-Each format holds the metadata, texts by name: safetensors in its header, ONNX in `metadata_props`, and TorchScript as
+Each format holds the metadata as named strings: safetensors in its header, ONNX in `metadata_props`, and TorchScript as
 extra files. `degan.storage.artifacts.model_file` reads them.
 """
 
@@ -39,13 +39,13 @@ NONE: Metadata = MappingProxyType({})
 
 @torch.no_grad()
 def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False, metadata: Metadata = NONE) -> float:
-    """Write a network in the format of the ending of `out`; returns the largest difference of the answers to `inputs`.
+    """Write a network in the format of `out`'s suffix; returns the largest difference of the outputs on `inputs`.
 
     Args:
-        is_relative: whether the answers may have any size, and their rounding with them.
+        is_relative: whether the tolerance scales with the magnitude of the outputs.
 
     Raises:
-        UsageError: the format cannot hold this network; what was at `out` stays.
+        UsageError: the format cannot hold this network; an existing `out` is kept.
         OSError: the file cannot be written.
     """
     expected = network(*inputs.values())
@@ -78,10 +78,10 @@ def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
 
 
 def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
-    """Write the network to `file` in the format of `out`, and return the file's answers. Raises UsageError, OSError."""
+    """Write the network to `file` in the format of `out`, and return the file's outputs. Raises UsageError, OSError."""
     writer = {".onnx": _onnx, ".pt": _torchscript, ".safetensors": _tensors}[out.suffix]
     try:
-        # Tracers warn of their own future, which does not help a person here.
+        # The tracers emit deprecation warnings, on which the user cannot act.
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return writer(network, inputs, file, metadata)
@@ -135,7 +135,7 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
     extras: dict[str, str | bytes] = {**metadata, model_file.TENSORS: json.dumps(index)}
 
     def saved() -> io.BytesIO:
-        # torch's own files tell no reason where they cannot be written.
+        # torch's file writer gives no reason when a write fails.
         content = io.BytesIO()
         torch.jit.save(traced, content, _extra_files=extras)
         return content
@@ -143,7 +143,7 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
     content = saved()
     with zipfile.ZipFile(content) as archive:
         present = model_file.entries_of(archive)
-    # A view, or a tensor that the trace does not use, is no entry by itself.
+    # A view, or a tensor that the trace does not use, has no entry of its own.
     missing = {digest: name for name, (digest, _, _) in index.items() if digest not in present}
     extras |= {f"tensor-{digest}": model_file.bytes_of(tensors[name]) for digest, name in missing.items()}
     file.write_bytes((saved() if missing else content).getvalue())

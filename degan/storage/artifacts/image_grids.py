@@ -1,4 +1,4 @@
-"""Samples as pictures: grids of images, scatter plots of points, PNG files that are complete or absent."""
+"""Renders samples as image grids or scatter plots, and writes PNG files atomically."""
 
 from __future__ import annotations
 
@@ -46,16 +46,15 @@ def is_drawable(shape: Sequence[int]) -> bool:
 
 
 def grid(samples: torch.Tensor | np.ndarray, columns: int) -> np.ndarray:
-    """One picture of many samples.
+    """Render many samples as one image.
 
-    Images stand in rows of `columns` with one grey pixel between them; small ones are magnified by a
-    whole factor, and large ones are shrunk. Points become a scatter plot of [-1.25, 1.25] squared, the first
-    coordinate to the right, the second upwards. A point outside is drawn at the edge, in red. `columns` has no effect
-    on points.
+    Images are arranged in rows of `columns` with one grey pixel between them; small ones are magnified by an integer
+    factor, and large ones are shrunk. Points become a scatter plot of [-1.25, 1.25] squared, the first coordinate to
+    the right, the second upwards. A point outside is drawn at the edge, in red. `columns` has no effect on points.
 
     Args:
         samples: float (n, channels, height, width) with 1 or 3 channels, or (n, 2), in [-1, 1]; n >= 1.
-        columns: tiles a row, at least 1.
+        columns: tiles per row, at least 1.
 
     Returns:
         uint8 (height, width, 3).
@@ -72,7 +71,7 @@ def grid(samples: torch.Tensor | np.ndarray, columns: int) -> np.ndarray:
 
 
 def save_png(path: str | Path, array: np.ndarray) -> None:
-    """Write `array` as a PNG; a reader sees the old file or the new file, never half of one.
+    """Write `array` as a PNG, atomically.
 
     Args:
         path: the file; its folder must exist.
@@ -101,7 +100,7 @@ def _shrunk(images: np.ndarray) -> np.ndarray:
 
 
 def magnification(height: int, width: int) -> int:
-    """The whole factor by which an image of this size is magnified in a grid."""
+    """The integer factor by which an image of this size is magnified in a grid."""
     return max(1, -(-TILE_PIXELS // max(height, width)))
 
 

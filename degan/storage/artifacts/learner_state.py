@@ -65,7 +65,7 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
     if custom and state:
         custom.restore(state)
     elif custom:
-        # Earlier versions passed over the user's optimiser.
+        # Earlier versions ignored the user's optimiser.
         name = "configure_optimizers" if user_code.optional("optimiser") is None else "function optimiser"
         user_code.warn(f"the checkpoint was trained without your {name}; its optimiser begins again")
         custom.taken = int(counted[CLASSIFIER])
@@ -85,7 +85,7 @@ def below(prefix: str, tensors: State) -> State:
 
 
 def load_tensors(network: torch.nn.Module, tensors: State) -> None:
-    """Give a network its tensors. Raises ValueError: one is missing, unknown, or has another shape; one line."""
+    """Load a state dict. Raises ValueError, in one line: a tensor is missing, unknown, or has another shape."""
     try:
         network.load_state_dict(tensors)
     except RuntimeError as error:

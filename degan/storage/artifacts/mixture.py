@@ -1,7 +1,7 @@
-"""A mixture of generators on disk: `mixture.yaml`, and one safetensors file a member beside it.
+"""A mixture of generators on disk: `mixture.yaml`, and one safetensors file per member beside it.
 
     score: 3.21                  the Frechet distance of the mixture, where it was measured
-    cell: 4, generation: 60      of whom, and when
+    cell: 4, generation: 60      its origin
     sample_shape: [1, 28, 28]
     members:
       - {file: mixture/4-0-60.safetensors, weight: 0.7, cell: 4, place: 0, generation: 60}
@@ -9,7 +9,7 @@
 A cell of a cellular run writes its own into its folder, and `degan.ensemble` writes one of a whole grid. The settings
 of the networks are in the `experiment.yaml` of the run, of which an ensemble has a copy.
 
-What always holds: `mixture.yaml` names only files that are whole.
+Invariant: `mixture.yaml` names only complete files.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Member(NamedTuple):
 
     Attributes:
         weight: its share of the samples.
-        cell, place, generation: the cell that has it, its place there, and the generation of its last training.
+        cell, place, generation: the cell that has it, its index there, and the generation of its last training.
         tensors: of its network, by name.
     """
 
@@ -85,7 +85,7 @@ _Read = TypeVar("_Read", bound=_Scored)
 
 
 def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], **more: Any) -> None:
-    """Write a mixture into a folder, in the place of an earlier one.
+    """Write a mixture into a folder, replacing an earlier one.
 
     Args:
         more: plain values for the top of the file, such as `score`.
@@ -97,7 +97,7 @@ def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], 
     listed = []
     for member in members:
         name = f"{FOLDER}/{member.cell}-{member.place}-{member.generation}.safetensors"
-        # Also where there is such a file: a resumed run may have trained another network by then.
+        # Overwrite an existing file too: a resumed run may have trained another network by then.
         write_whole(folder / name, save({key: tensor.contiguous() for key, tensor in member.tensors.items()}))
         listed.append(_Listed(name, member.weight, member.cell, member.place, member.generation))
     content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, listed))}

@@ -40,7 +40,7 @@ def is_onnx(path: Path) -> bool:
 
 
 def read(file: Path) -> tuple[Description, State]:
-    """The description and the tensors of a file. Raises UsageError: it is none of degan, is damaged, or is ONNX."""
+    """The description and the tensors of a file. Raises UsageError: it is foreign, damaged, or ONNX."""
     kind = _kind(file)
     if kind == ONNX:
         raise UsageError(f"{file}: an ONNX file serves only predictions; name the run, or export it as .safetensors")
@@ -48,7 +48,7 @@ def read(file: Path) -> tuple[Description, State]:
         return _of_safetensors(file) if kind == SAFETENSORS else _of_torchscript(file)
     except UsageError:
         raise
-    except Exception as error:  # The readers raise many kinds.
+    except Exception as error:  # The readers raise many exception types.
         raise _unreadable(file, error) from None
 
 
@@ -103,7 +103,7 @@ def entries_of(archive: zipfile.ZipFile) -> dict[str, str]:
 
 def _of_torchscript(file: Path) -> tuple[Description, State]:
     if not zipfile.is_zipfile(file):
-        # Only a file that may not be read raises here.
+        # Raises PermissionError for an unreadable file.
         file.open("rb").close()
         raise description.foreign(file)
     with zipfile.ZipFile(file) as archive:
@@ -138,7 +138,7 @@ class OnnxNetwork(nn.Module):
         device: on which ONNX Runtime computes.
 
     Raises:
-        UsageError: the file is none of degan, or is damaged; ONNX Runtime does not have the device.
+        UsageError: the file is foreign or damaged; ONNX Runtime does not have the device.
     """
 
     def __init__(self, file: Path, device: torch.device | None = None) -> None:

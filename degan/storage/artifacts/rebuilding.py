@@ -1,4 +1,4 @@
-"""From the settings of a run and stored tensors to a network."""
+"""Rebuilds a network from a run's settings and stored tensors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STUDENT = Path("student", "best.safetensors")
 
 
 def settings_of(run: Path) -> Experiment:
-    """The settings of a run folder. Raises UsageError: it is none."""
+    """The settings of a run folder. Raises UsageError: it is not a run folder."""
     if not (run / FILE).is_file():
         raise UsageError(f"{run} is not a run folder (it has no {FILE})")
     return degan.settings.load(run / FILE, is_start=False)
@@ -58,7 +58,7 @@ def rebuilt(
     Raises:
         ValueError: the tensors are of another network.
     """
-    # As the worker built it: a network may draw what it does not save.
+    # As the worker built it: a network may have random state that it does not save.
     with seeded(spawn_seed(settings.seed, stream)):
         if settings.classifier is None:
             network, _ = models.pair_of(settings, sample_shape, classes)
@@ -92,7 +92,7 @@ def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
     described, tensors = model_file.read(file)
     settings, stream = described.experiment(), "student" if described.training.model == "student" else "weights"
     is_mixture = settings.model is not None and "shares" in tensors and bool(below("members.0.", tensors))
-    # An exported generator has been calibrated. Doing so again makes room for the results, which the file then fills.
+    # An exported generator has been calibrated. Calibrating again allocates the buffers, which the file then fills.
     plain = {name: one for name, one in tensors.items() if settings.model is None or not name.endswith(CALIBRATED)}
     try:
         network = rebuilt(settings, described.sample_shape, described.classes, plain, is_mixture, stream)

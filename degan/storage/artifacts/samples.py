@@ -1,7 +1,8 @@
-"""Samples of a generator on disk: a grid, an array, a folder of images, or a dataset with one folder a class.
+"""Samples of a generator on disk: a grid, an array, a folder of images, or a dataset with one folder per class.
 
-Samples come in batches, so the memory does not depend on their number. The first batch shows the need of disk for all.
-Every output is written under another name first, so after Ctrl-C, an error or a full disk nothing looks complete.
+Samples come in batches, so the memory does not depend on their number. The first batch gives an estimate of the disk
+space. Every output is written under another name first, so after Ctrl-C, an error or a full disk nothing looks
+complete.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ from degan.utils.atomic import whole_folder, write_whole
 
 LABELS, CARD = "metadata.csv", "README.md"
 _COLUMNS = "file_name", "label", "class_index"
-MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger pictures are refused by Pillow and others.
+MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger images are refused by Pillow and others.
 MAX_PLOT_POINTS = 1_000_000
-_BLOCK_BYTES = 4096  # A disk gives whole blocks to a file.
+_BLOCK_BYTES = 4096  # A file occupies whole blocks.
 _PICTURE = re.compile(r"[0-9]{6,}\.png")
 
 
 @dataclass(frozen=True)
 class Samples:
-    """Samples on their way to the disk.
+    """A stream of samples to be written.
 
     Attributes:
         count: of all samples, at least 1.
@@ -78,7 +79,7 @@ class Samples:
         return portable(self.classes) or [ALL]
 
     def file_name(self, number: int) -> str:
-        """The name of a sample's own picture; the names sort as the numbers do."""
+        """The name of a sample's image file; the names sort as the numbers do."""
         return f"{number:0{max(6, len(str(self.count - 1)))}d}.png"
 
 
@@ -86,7 +87,7 @@ def write_grid(path: Path, samples: Samples) -> None:
     """One square grid, or a scatter plot of points, as a PNG.
 
     Raises:
-        UsageError: the picture would be too large.
+        UsageError: the image would be too large.
         OSError: the file cannot be written.
     """
     most = MAX_PLOT_POINTS
@@ -141,7 +142,7 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
 
 
 def write_folder(path: Path, samples: Samples) -> None:
-    """One PNG a sample, in a folder that has no samples yet; with classes also `metadata.csv`.
+    """One PNG per sample, in a folder that has no samples yet; with classes also `metadata.csv`.
 
     Other files in the folder stay as they are, also a `metadata.csv` of the user's: see `has_other_labels`.
 
@@ -201,17 +202,17 @@ def check_images(samples: Samples) -> None:
 
 
 def check_empty(path: Path) -> None:
-    """Refuse a folder with content, which would be handed on with the dataset. Raises UsageError, OSError."""
+    """Refuse a folder with content, which would be distributed with the dataset. Raises UsageError, OSError."""
     if path.exists() and (names := os.listdir(path)):
         raise UsageError(f"{path} is not empty (it has {min(names)}); a dataset needs a new or empty folder")
 
 
 @contextlib.contextmanager
 def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
-    """Give an empty folder, whose entries are in `path` at the end of the block: all of them, or none.
+    """Yield an empty folder, whose entries are moved to `path` on exit: all of them, or none.
 
     Args:
-        names: gives those of the entries; a list of them would grow with the number of samples.
+        names: yields the entries' names; a list of them would grow with the number of samples.
     """
     if not path.exists():
         with whole_folder(path) as temporary:
@@ -256,7 +257,7 @@ def _columns(count: int) -> int:
 
 
 def _most_tiles(tiles: int) -> int:
-    """The most samples whose grid has at most `tiles` places; the last row of a grid is whole."""
+    """The most samples whose grid has at most `tiles` places; the last row is padded."""
     side = math.isqrt(tiles)
     return side * (side + 1) if side * (side + 1) <= tiles else side**2
 

@@ -44,12 +44,12 @@ class Saved:
     Attributes:
         settings: the run's.
         worker, step: the worker of the checkpoint, and the last step before it.
-        network: the generator's moving average, or the classifier; in evaluation mode, on the CPU.
+        network: the generator's EMA, or the classifier; in evaluation mode, on the CPU.
         sample_shape: of one sample, (C, H, W) or (2,); of ratings (users, films).
         classes: how many the network knows; 1 for a generator that is not conditional.
         data_digest, data_summary: of the data of the training; None in a checkpoint of an earlier version.
         class_names: in label order; empty for a network without classes, and where the run does not record them.
-        name: by which it was asked for; None for the newest checkpoint.
+        name: the requested model name; None for the newest checkpoint.
         chosen: of a personal model, the candidate that it is.
         mixture: of a cellular run or an ensemble; `network` has the same members.
         origin: the run folder, or the description in an export.
@@ -71,7 +71,6 @@ class Saved:
 
     @functools.cached_property
     def description(self) -> Description:
-        """What the model says about itself."""
         if isinstance(self.origin, Description):
             return self.origin
         settings, home = self.settings, self.origin / f"w{self.worker}"
@@ -91,7 +90,7 @@ class Saved:
         Args:
             run: its folder; or a .safetensors or .pt file of `degan export`.
             worker: None for the lowest that has a checkpoint, and of a mixture for the best cell.
-            model: None for the newest whole checkpoint.
+            model: None for the newest intact checkpoint.
 
         Raises:
             UsageError: no run folder, or the model is not in it; says how to get it.
@@ -175,10 +174,10 @@ class Saved:
 
     @classmethod
     def _newest(cls, settings: Experiment, worker: int, checkpoints: Checkpoints, best: bool) -> Saved | None:
-        """The newest whole checkpoint of a worker, or the best one; None where there is none.
+        """The newest intact checkpoint of a worker, or the best one; None where there is none.
 
         Raises:
-            DamagedError: there are damaged ones alone.
+            DamagedError: all are damaged.
         """
         steps, damage = checkpoints.steps(), None
         for step in filter(None, [checkpoints.best_step()]) if best else reversed(steps):
@@ -226,8 +225,8 @@ class Saved:
         """The network that has the mean of all workers' weights, and how far the workers are from it.
 
         Returns:
-            The mean, in the place of the first worker; and the root of the mean square of the workers' distances from
-            it, over all parameters and running statistics.
+            The mean, labelled as the first worker; and the RMS of the workers' distances from it, over all parameters
+            and running statistics.
 
         Raises:
             UsageError: the checkpoints are of different steps.
@@ -251,15 +250,15 @@ class Saved:
 
     @device_memory.explained("loading the model", "add --device cpu")
     def move_to(self, device: torch.device) -> None:
-        """Compute on this device from now on; samples still come to the CPU."""
+        """Compute on this device from now on; samples are still returned on the CPU."""
         for network in (self.network, *(self.mixture.networks if self.mixture else ())):
             network.to(device)
 
     def check_data(self, settings: Experiment, sample_shape: tuple[int, ...], classes: int) -> None:
-        """Refuse data of other samples or classes than the network has learnt.
+        """Refuse data whose sample shape or number of classes differs from the network's.
 
         Args:
-            settings: of the data, which may be others than the run's.
+            settings: of the data, which may differ from the run's.
             sample_shape: of one sample of the data.
             classes: how many the data has.
 
@@ -291,8 +290,8 @@ class Saved:
     def latents(self, count: int, random: torch.Generator) -> Iterator[torch.Tensor]:
         """The latents of one draw of `count`, in pieces of at most 256.
 
-        A normal draw of torch pairs its values in groups of 16 and gives other values to fewer than 16, so a rest of
-        so few is drawn with the piece before it.
+        `torch.randn` fills groups of 16 values, and uses another algorithm for fewer. So a remainder below 16 is drawn
+        together with the preceding piece.
 
         Raises:
             UsageError: the network is a classifier.

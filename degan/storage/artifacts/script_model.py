@@ -141,7 +141,7 @@ class ScriptModel(NamedTuple):
         """Write the tensors by the names of the model's `state_dict`, or of a `ModuleDict` of the networks.
 
         Raises:
-            UsageError: the ending asks for another format than safetensors.
+            UsageError: the suffix is not `.safetensors`.
             OSError: the file cannot be written.
         """
         if out.suffix != ".safetensors":
@@ -152,7 +152,7 @@ class ScriptModel(NamedTuple):
         write_whole(out, save(tensors, {"format": "pt", KEY: msgspec.json.encode(self.origin).decode()}))
 
     def into(self, model: nn.Module | Mapping[str, nn.Module]) -> None:
-        """Give the user's networks these values, in place; of a dict some networks are enough.
+        """Load these values into the user's networks, in place; a dict may hold a subset of the networks.
 
         Raises:
             UsageError: they have other layers or frozen parameters; they are unchanged then.
@@ -173,7 +173,7 @@ class ScriptModel(NamedTuple):
                 "model as the script does, with the same pretrained weights"
             )
 
-        # The organiser has no buffer that a site keeps to itself, such as one of whole numbers.
+        # The organiser has no buffer that a site keeps to itself, such as an integer one.
         buffers = [name for name, one in absent.items() if not isinstance(one, nn.Parameter) and origin.is_shared_only]
         copy_into(tensors, saved, optional=[*frozen, *local, *buffers])
         if local:
@@ -181,7 +181,7 @@ class ScriptModel(NamedTuple):
 
 
 def _newest(checkpoints: Checkpoints) -> Checkpoint:
-    """The newest whole checkpoint. Raises DamagedError: there is none."""
+    """The newest intact checkpoint. Raises DamagedError: there is none."""
     oldest, *others = checkpoints.steps()
     for step in reversed(others):
         with contextlib.suppress(DamagedError):

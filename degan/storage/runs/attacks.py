@@ -1,4 +1,4 @@
-"""The findings of attacks on a run: attacks.jsonl, one line a measure, written by `python -m degan.attack`."""
+"""The findings of attacks on a run: attacks.jsonl, one line per measure, written by `python -m degan.attack`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.storage.runs.lines import Tail
 from degan.utils.atomic import write_whole
 
 FILE = "attacks.jsonl"
-# The attack whose success stands for a run where only one is shown.
+# The attack that is shown when a page has room for only one.
 PRINCIPAL = "threshold"
 CONTROL = "control"
 
@@ -23,9 +23,9 @@ class Counts(NamedTuple):
     """The counts behind a true positive rate; each sample counts once.
 
     Attributes:
-        found: the members that were taken for members.
+        found: the members that were classified as members.
         members: all members.
-        alarms: the held-out samples that may be taken for members.
+        alarms: the allowed false positives among the held-out samples.
         held_out: all held-out samples.
     """
 
@@ -76,13 +76,13 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def title(self) -> str:
-        """The measure for a person: `TPR at FPR 0.01`, `top 5`."""
+        """The measure's display name: `TPR at FPR 0.01`, `top 5`."""
         words = self.measure.split("_")
         return " ".join(word.upper() if word in ("auc", "tpr", "fpr") else word for word in words)
 
     @property
     def is_whole(self) -> bool:
-        """Whether the measure is of all workers and classes."""
+        """Whether the measure covers all workers and classes."""
         return self.sender is None and self.label is None
 
 
@@ -92,7 +92,7 @@ def as_line(finding: Finding) -> str:
 
 
 def write_findings(run: Path, kind: str, findings: Iterable[Finding]) -> None:
-    """Write the findings of one kind of attack in place of its earlier ones; those of other kinds stay.
+    """Replace the findings of one kind of attack, and keep those of the other kinds.
 
     Raises:
         OSError: the file cannot be written.
@@ -105,7 +105,7 @@ def write_findings(run: Path, kind: str, findings: Iterable[Finding]) -> None:
 
 
 def read_findings(run: Path) -> tuple[list[Finding], int]:
-    """The findings in a run folder, in their order, and the number of lines that are none."""
+    """The findings in a run folder, in order, and the number of invalid lines."""
     tail, findings = Tail(run / FILE), []
     for line in itertools.chain.from_iterable(tail.batches(is_ended=True)):
         try:
@@ -116,7 +116,7 @@ def read_findings(run: Path) -> tuple[list[Finding], int]:
 
 
 def success(findings: Iterable[Finding], attack: str = PRINCIPAL, measure: str = "auc") -> Finding | None:
-    """The finding that stands for a run: the largest of an attack's cases; None where this was not tried."""
+    """The highest value among an attack's cases, which summarises the run; None if the attack was not run."""
     cases = [
         finding
         for finding in findings

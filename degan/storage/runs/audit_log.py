@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-# The end of a line, which changes. JSON allows the blanks before the numbers.
+# The end of a line, which changes. JSON allows the padding before the numbers.
 SUMS = b', "messages": %12d, "bytes": %18d, "sha256": "%b"}\n'
 
 
@@ -28,7 +28,7 @@ class Line:
 
     Attributes:
         head: the part of the line that stays the same.
-        offset: of the sums in the file; None where the file does not have the line.
+        offset: of the sums in the file; None if the line is not in the file yet.
     """
 
     def __init__(self, fields: Mapping[str, Any]):

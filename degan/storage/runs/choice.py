@@ -1,6 +1,6 @@
-"""The choice of a run's best round from its workers' validation figures, and its record `wN/validation.json`.
+"""The selection of a run's best round from its workers' validation metrics, and its record `wN/validation.json`.
 
-A round replaces the best one if its mean figure is better, weighted by cases, at the workers that have evaluated both.
+A round replaces the best one if its mean metric, weighted by cases, is better at the workers that evaluated both.
 So a round does not win because a site with hard cases was absent.
 """
 
@@ -19,12 +19,12 @@ from degan.storage.runs.verdict import Count, Value
 from degan.utils.atomic import write_whole
 
 FILE = "validation.json"
-# Among the values of a checkpoint: the `Choice` after its step.
+# The key of the `Choice` in a checkpoint's values.
 IN_CHECKPOINT = "choice"
 
 
 class Figure(msgspec.Struct, frozen=True, array_like=True):
-    """The metric that ranks, on one worker's validation cases."""
+    """The ranking metric on one worker's validation cases."""
 
     worker: Count
     value: Value
@@ -35,7 +35,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     """What the workers of a run have decided.
 
     Attributes:
-        step: of the newest round that was judged; 0 before the first.
+        step: of the newest round that was evaluated; 0 before the first.
         metric, better: the name and the direction of the figures.
         best: the step of the best round; None without any figure.
         figures: of the best round.
@@ -57,12 +57,12 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
         return mean_of(self.figures)
 
     def is_outdated(self, figures: list[Figure]) -> bool:
-        """Whether a worker has other validation cases than in the best round, so that the choice begins again."""
+        """Whether a worker has other validation cases than in the best round, so the selection restarts."""
         cases = {one.worker: one.cases for one in self.figures}
         return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
 
     def after(self, step: int, figures: list[Figure], patience: int | None) -> Choice:
-        """The choice after one more round. An equal figure is no progress; a round without any is none either."""
+        """The choice after one more round. A tie, or a round without metrics, does not count as progress."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
         new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
         if figures and (
@@ -83,7 +83,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 def mean_of(figures: list[Figure]) -> float:
-    """Weighted by cases, and the same in any order; NaN without figures."""
+    """Weighted by cases, and independent of the order; NaN without figures."""
     cases = sum(one.cases for one in figures)
     return math.fsum(one.value * one.cases for one in figures) / cases if cases else math.nan
 

@@ -42,11 +42,11 @@ GIT_S = 5.0
 
 
 def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
-    """The record of this start, as JSON without passwords; packages are asked for their version, not imported.
+    """The record of this start, as JSON without passwords. It reads package versions without importing them.
 
     Args:
-        command_line: the words that the person typed.
-        redis: the facts of the servers: `kind`, `version`, `urls`, and more.
+        command_line: the arguments that the user typed.
+        redis: the servers' metadata: `kind`, `version`, `urls`, and more.
     """
     found = {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),

@@ -3,7 +3,7 @@
 | file | event | fields | meaning |
 | --- | --- | --- | --- |
 | both | started | | earlier events are of an earlier start |
-| a worker's | finished, stopped | | it has ended in order: at the last step, or before |
+| a worker's | finished, stopped | | it exited cleanly: at the last step, or earlier |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done | it runs an `evaluation` or trains its `baseline`, until the next event |
 | a worker's | warning | why | a script's worker has warned |
@@ -39,7 +39,7 @@ def of_launcher(run: Path) -> list[Event]:
 
 
 def end_of_worker(folder: Path) -> Event | None:
-    """How the worker of a folder has ended; None if it has not said so since its last start."""
+    """How the worker of a folder has ended; None if it has recorded no end since its last start."""
     found = _read(folder)
     return next(reversed(_since_start(_from_worker_log(folder) if found is None else found)), None)
 

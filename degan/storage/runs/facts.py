@@ -1,4 +1,4 @@
-"""Derived facts of a run: the one set that the report, the comparison and the live table share.
+"""Values derived from a run's records, shared by the report, the comparison and the live table.
 
 Three rules hold everywhere:
 
@@ -24,9 +24,9 @@ from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, Sample, Sum, Worker, number, whole
 
-# The present rate is over this many lines of a worker.
+# The current rate is computed over this many lines of a worker.
 RECENT = 10
-# Where a worker has more events of a kind, its time is cut into so many stretches, and each has one event.
+# If a worker has more events of one kind, its time is divided into this many intervals with one event each.
 MOST_EVENTS = 100
 
 _Thing = TypeVar("_Thing")
@@ -61,7 +61,7 @@ def principals(records: Records) -> list[str]:
 
 
 def principal(records: Records, votes: Mapping[str, int] | None = None) -> str | None:
-    """The metric of a run where only one is shown: that of `metrics.deciding`.
+    """The run's main metric, as `metrics.deciding` selects it.
 
     Args:
         votes: how many runs have each metric; the choice is among those with most votes, then most of their kind.
@@ -91,7 +91,7 @@ def doubt(records: Records, name: str) -> str:
 
 
 def searched(records: Records, worker: int | None = None) -> str:
-    """The remark where a worker, or any, has searched only some training pictures for copies; else ""."""
+    """A note if this worker, or any, searched only some of the training images for copies; otherwise ""."""
     workers = records.workers if worker is None else [worker]
     shares = [measure(records, metrics.SEARCHED, each).last for each in workers]
     share = min((each for each in shares if each is not None), default=1.0)
@@ -141,7 +141,7 @@ def best(run: Run, name: str) -> Point | None:
 
 
 def best_note(records: Records) -> str:
-    """How the best value of the principal metric was chosen; "" where there was no choice."""
+    """How the best value of the principal metric was chosen; "" if none was chosen."""
     if records.best_steps:
         return "the best is the test value of the step that was best on validation data"
     if any(len(steps) > 2 for steps in records.measures.get(principal(records) or "", {}).values()):
@@ -150,7 +150,7 @@ def best_note(records: Records) -> str:
 
 
 def basis_notes(records: Records) -> list[str]:
-    """A sentence for each metric that is not of all test cases, or only a mean of batches."""
+    """A sentence for each metric that omits test cases, or is only a mean of batches."""
     notes = []
     for name, lines in records.details.items():
         word, left_out = metrics.kind_of(name).word, max(whole(one.get("left_out")) or 0 for one in lines.values())
@@ -235,7 +235,7 @@ def total(run: Records, key: str) -> float | None:
 
 
 def complete_total(workers: Iterable[Worker], key: str) -> float | None:
-    """The sum of a counter over all workers; None where one worker lacks it, because such a sum does not compare."""
+    """The sum of a counter over all workers; None if one lacks it, because a partial sum is not comparable."""
     values = [worker.last(key) for worker in workers]
     return None if None in values or not values else _total(values)
 
@@ -260,7 +260,7 @@ def steps_per_s(worker: Worker) -> float | None:
 
 
 def rate(worker: Worker, recent: int | None = None) -> float | None:
-    """Steps per second between lines of the worker's present incarnation; None where there are fewer than two.
+    """Steps per second between lines of the worker's current incarnation; None with fewer than two lines.
 
     Args:
         recent: only over this many newest lines.
@@ -274,7 +274,7 @@ def rate(worker: Worker, recent: int | None = None) -> float | None:
 
 
 def waiting_share(worker: Worker, key: str = "wait_s") -> float | None:
-    """The share of a step's time that was waiting, over the whole run: for peers, or with `data_s` for batches."""
+    """The share of the run's step time spent waiting for peers, or with `data_s` for batches."""
     sums = worker.sums()
     took_s = sums.get("step_s", Sum()).total
     return sums[key].total / took_s if key in sums and took_s > 0 else None
@@ -303,9 +303,9 @@ def offences(worker: Worker) -> dict[str, int]:
 
 
 def alone(worker: Worker) -> list[tuple[int, int, int]]:
-    """The stretches that the worker trained alone, without any peer: first step, last step, steps alone of these.
+    """The intervals in which the worker trained without peers: first step, last step, number of steps alone.
 
-    A line has the number of steps alone so far, so the bounds are those of lines, and between them may be other steps.
+    A line has only a running count, so the bounds are those of lines, and an interval may include other steps.
     """
     stretches: list[tuple[int, int, int]] = []
     for since, step, _, steps_alone in worker.growths["alone_steps"]:
@@ -318,7 +318,7 @@ def alone(worker: Worker) -> list[tuple[int, int, int]]:
 
 
 def banned(worker: Worker) -> list[str]:
-    """The peers whose contributions the worker uses no more."""
+    """The peers whose contributions the worker no longer uses."""
     peers = worker.line.get("banned")
     return [str(peer) for peer in peers] if isinstance(peers, list) else []
 
@@ -353,7 +353,7 @@ def lost_peers(run: Run, worker: Worker) -> Loss | None:
     seen = [(step, int(value)) for step, _, value in worker.series("live_peers") if value is not None]
     full = max((value for _, value in seen), default=0)
     if has_rounds(run):
-        # Rounds begin with the present workers, and others may come later. So only a peer that was seen can be lost.
+        # Rounds begin without absent workers, so only a peer that has been seen can be lost.
         most = list(itertools.accumulate((value for _, value in seen), max))
         at = next((i for i, (_, value) in enumerate(seen) if value < most[i]), len(seen))
         seen, full = seen[at:], most[at] if at < len(seen) else 0
@@ -375,7 +375,7 @@ def lost_peers(run: Run, worker: Worker) -> Loss | None:
 
 @dataclass(frozen=True)
 class Event:
-    """Something that a worker has noted, at a time of its training; it stands for `count` events close together."""
+    """An event at a point in a worker's training time; it represents `count` events close together."""
 
     worker: int
     seconds: float
@@ -431,7 +431,7 @@ def _merged(single: Iterable[Event]) -> Iterator[Event]:
 
 
 def _close_together(things: list[_Thing], when: Callable[[_Thing], float]) -> list[list[_Thing]]:
-    """At most `MOST_EVENTS` groups, of things in the order of `when`."""
+    """Group items, which are sorted by `when`, into at most `MOST_EVENTS` intervals."""
     if len(things) <= MOST_EVENTS:
         return [[each] for each in things]
     first, stretch = when(things[0]), (when(things[-1]) - when(things[0])) / MOST_EVENTS

@@ -1,4 +1,4 @@
-"""From the growing files of a run to its records: the one way in which stats.jsonl and metrics.jsonl are read."""
+"""Reads a run's growing stats.jsonl and metrics.jsonl into records; all readers use it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from degan.storage.runs import thinning
 from degan.storage.runs.lines import Tail, last_bytes, parse, spot_checks
 from degan.storage.runs.records import Records, Worker
 
-# A look at the end of a file takes so many lines beyond the newest `thinning.WHOLE` steps.
+# `skip_to_end` reads this many lines in addition to the newest `thinning.WHOLE` steps.
 SPARE_LINES = 10
 
 
@@ -30,10 +30,10 @@ class Feed:
         self.records.workers[worker] = Worker(worker)
 
     def skip_to_end(self, worker: int, log_every: int) -> None:
-        """Leave all but the last lines of a worker unread, unless the worker has begun again.
+        """Skip all but the last lines of a worker, unless it has restarted.
 
-        Counters begin at zero when a run is resumed, so only all lines have their sums. A steady counter that has begun
-        again is lower than before for as long as it had run, and a spot check falls into that time.
+        Counters reset when a run resumes, so their totals then need every line. A steadily growing counter stays below
+        its earlier value for as long as it had run before the reset, and a spot check falls into that interval.
         """
         tail = self.stats[worker]
         start, last = last_bytes(tail.path, thinning.WHOLE // max(1, log_every) + SPARE_LINES)
@@ -51,7 +51,7 @@ class Feed:
         """Read the new lines.
 
         Args:
-            is_ended: as of `Tail.batches`.
+            is_ended: see `Tail.batches`.
         """
         for number, tail in self.stats.items():
             self._read_stats(number, tail, is_ended)
@@ -70,7 +70,7 @@ class Feed:
 
     @property
     def unreadable(self) -> dict[Path, int]:
-        """How many lines were no JSON object or had no step, of each file that has any."""
+        """By file, the number of lines that were not JSON objects or had no step; files without any are omitted."""
         return {tail.path: tail.unreadable for tail in (*self.stats.values(), self._metrics) if tail.unreadable}
 
     def _read_stats(self, number: int, tail: Tail, is_ended: bool) -> None:

@@ -1,6 +1,6 @@
-"""A run folder read with tolerance: the folder of a run that died half-way is readable too.
+"""Reads a run folder, including that of a run that crashed.
 
-| door | reads |
+| function | reads |
 | --- | --- |
 | `read_run` | everything, once |
 | `RunReader.read` | everything at the first call, and new lines from then on |
@@ -40,9 +40,9 @@ DATA, ENVIRONMENT, SHARDS, REALS = "data.json", "environment.json", "shards.json
 # The record of all that has left a worker.
 SENT = "sent.jsonl"
 PRIVACY = "privacy.json"
-# In a worker's folder: the file with a person's own algorithm, and those beside it that it imports.
+# In a worker's folder: the file with a custom algorithm, and the neighbouring files that it imports.
 CODE = "code"
-# In a worker's folder: the samples that are nearest to training pictures, above these pictures.
+# In a worker's folder: the samples that are nearest to training images, above those images.
 NEAREST = "nearest.png"
 # In a worker's folder: the confusion matrix of a classifier's newest evaluation.
 CONFUSION = "confusion.json"
@@ -74,7 +74,7 @@ class Run(Records):
     is the record of what the noise guarantees. `students` are the comparisons that the students of a one-shot run end
     with. `files` are the names of the files with the run's settings and records, and `log` the last lines of the
     launcher's log. `newest` are the newest samples of each worker, and `nearest` its pairs of samples and training
-    pictures. `verdicts` and `confusions` are by worker. `study` is None except in the folder of a study's leader.
+    images. `verdicts` and `confusions` are by worker. `study` is None except in the folder of a study's organiser.
     """
 
     folder: Path = Path()
@@ -167,7 +167,7 @@ class Run(Records):
 
 
 class RunReader:
-    """Reads a run folder again and again; each line is read once. Not for several threads at a time."""
+    """Reads a run folder repeatedly, and each line only once. Not thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -177,7 +177,7 @@ class RunReader:
         """The run as it is now. The next call changes the records of the run that this one returns.
 
         Args:
-            has_pictures: whether the pictures are read.
+            has_pictures: whether to read the images.
             is_ended: whether a last line that is cut off counts as unreadable; otherwise its rest may still come.
 
         Raises:
@@ -194,7 +194,7 @@ class RunReader:
     def glance(self) -> Run:
         """The settings, the metrics and the last lines of each worker; as `read` otherwise.
 
-        Steps, counters, present rates, metrics and symptoms are right. Curves, events and sums of lines are not.
+        Steps, counters, current rates, metrics and symptoms are exact. Curves, events and sums of lines are not.
         """
         return self._records(is_ended=False, is_brief=True)[0]
 
@@ -244,9 +244,9 @@ def glance(folder: Path) -> Run:
 
 
 def stamp(folder: Path) -> list[tuple[int, int]]:
-    """A value that changes with the records, the logs and the pictures of a run; no file is read."""
+    """A value that changes with the records, the logs and the images of a run; no file is read."""
     homes = list(worker_folders(folder).values())
-    # A picture is renamed into its folder, which changes the folder's time.
+    # An image is renamed into its folder, which changes the folder's mtime.
     return _times_and_sizes([folder, *homes, *_written(folder, homes)])
 
 
@@ -269,7 +269,7 @@ def _times_and_sizes(paths: list[Path]) -> list[tuple[int, int]]:
 
 
 def worker_folders(folder: Path) -> dict[int, Path]:
-    """The folders of the workers in a run folder, by rising number."""
+    """The folders of the workers in a run folder, in ascending order."""
     try:
         names = [name for name in os.listdir(folder) if re.fullmatch(r"w[0-9]{1,6}", name)]
     except OSError:
@@ -331,7 +331,7 @@ def _read_settings(run: Run) -> None:
         text = path.read_bytes().decode("utf-8", errors="replace")
     except OSError:
         text = ""
-    # Reports are sent around, so they must not contain the passwords of Redis URLs.
+    # Reports are shared, so they must not contain the passwords of Redis URLs.
     run.settings = without_passwords(text)
     try:
         plain = parse(text)
@@ -361,7 +361,7 @@ def _flat(block: dict[str, Any], path: str = "") -> list[tuple[str, Any]]:
 
 
 def _shards(data: dict[str, Any], records: Mapping[int, dict[str, Any]]) -> Shards | None:
-    """The shards; with a split of the hosts' own data those of the other workers here come from their own records."""
+    """The class counts of the shards. With the split `own`, each worker's row comes from its own record."""
     classes, counts = data.get("classes"), data.get("counts")
     if not isinstance(classes, list) or not isinstance(counts, list) or not classes or not counts:
         return None

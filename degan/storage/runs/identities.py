@@ -32,7 +32,7 @@ class UntrustedError(UsageError):
 
 
 def fingerprint(content: bytes) -> str:
-    """128 bits of a SHA-256, in groups that one can read aloud."""
+    """128 bits of a SHA-256, in groups that are easy to read aloud."""
     digest = Hash(SHA256())
     digest.update(content)
     return digest.finalize()[:16].hex("-", 2)

@@ -1,4 +1,4 @@
-"""The pictures of a run folder: which of them a page shows, and their bytes."""
+"""The images of a run folder: which of them a page shows, and their bytes."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from pathlib import Path
 from typing import NamedTuple
 
 FAKES = "fakes*.png"
-# Of all pictures of one kind together.
+# The limit for all images of one kind together.
 MAX_BYTES = 8_000_000
 _PNG = b"\x89PNG\r\n\x1a\n"
 
 
 class Picture(NamedTuple):
-    """A PNG of the run folder; `name` is its file's name without the ending."""
+    """A PNG of the run folder; `name` is the file name without its suffix."""
 
     name: str
     data: bytes
 
     @property
     def is_reals(self) -> bool:
-        """Whether the picture shows real samples."""
+        """Whether the image shows real samples."""
         return self.name == "reals"
 
     @property
@@ -39,10 +39,10 @@ class Picture(NamedTuple):
 
 
 def film(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[Picture], int]:
-    """The reals and the fakes beside them in order of their steps, and how many fakes are left out.
+    """The real image grid, the generated ones in order of their steps, and how many of those are omitted.
 
-    The fakes of a run are those of its first worker. Steps that are not there, on another host than that worker's, are
-    shown by the first worker here. They are evenly thinned out if they are more than `most`, or large.
+    A run's grids are those of its first worker. If that worker is on another host, the first worker in this folder
+    supplies the missing steps. The grids are thinned evenly if there are more than `most`, or if they are large.
     """
     fakes: dict[str, tuple[Path, str]] = {}
     for index, home in homes.items():
@@ -63,7 +63,7 @@ def film(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[Pictur
 
 
 def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, Picture]:
-    """The newest picture with such a name of each worker, of as many workers as fit."""
+    """Each worker's newest image that matches the pattern, for as many workers as fit."""
     pictures, room = {}, MAX_BYTES
     for index, home in list(homes.items())[:most]:
         path = _newest(home, pattern)
@@ -74,14 +74,14 @@ def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, 
 
 
 def newest_samples(folder: Path) -> Path | None:
-    """The file of a run's newest fakes, or of those of its first worker here; no picture is read."""
+    """The path of the newest sample grid of the run, or else of its first worker here; no image is read."""
     homes = sorted(_names(folder, "w[0-9]*"), key=_order)
     candidates = (_newest(place, FAKES) for place in (folder, *(folder / home for home in homes)))
     return next(filter(None, candidates), None)
 
 
 def whole_png(path: Path) -> bytes:
-    """The bytes of a complete PNG; empty where there is none, or too large a one."""
+    """The bytes of a complete PNG; empty if it is missing, truncated or too large."""
     try:
         data = path.read_bytes() if _size(path) <= MAX_BYTES else b""
     except OSError:

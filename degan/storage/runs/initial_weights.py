@@ -19,7 +19,7 @@ def frozen_files(weights: Path) -> list[Path]:
 def locate(given: str | Path, worker: int | None = None) -> Path:
     """The weights of a run folder, a worker's folder or a checkpoint; or the file itself.
 
-    A run gives its newest checkpoint, of the lowest worker that has one of that step.
+    A run gives its newest checkpoint, from the lowest worker that has one at that step.
 
     Args:
         worker: the worker whose newest checkpoint is preferred, if the run has one.

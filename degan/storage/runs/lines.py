@@ -1,4 +1,4 @@
-"""A JSON Lines file, whole or as it grows: the only parser of a run folder's lines.
+"""Reads a JSON Lines file, at once or as it grows; the only parser of a run folder's lines.
 
 A line that is not a JSON object (after a crash or a full disk) is left out and counted.
 """
@@ -16,12 +16,12 @@ import msgspec
 
 Line = dict[str, Any]
 
-# So much of a file is in memory at once.
+# The most of a file that is in memory at once.
 BATCH_BYTES = 1 << 18
 
 
 def parse(data: bytes) -> tuple[list[Line], int]:
-    """The objects of the lines, and the number of other lines, without empty ones."""
+    """The objects of the lines, and the number of invalid lines; empty lines are ignored."""
     lines = [line for line in data.split(b"\n") if line.strip()]
     rows = [row for line in lines if isinstance(row := _json(line), dict)]
     return rows, len(lines) - len(rows)
@@ -46,7 +46,7 @@ def read_object(path: Path) -> Line:
 
 
 def last_bytes(path: Path, lines: int) -> tuple[int, bytes]:
-    """Where the last lines of a file begin, and their bytes; nothing where the file cannot be read."""
+    """The offset and the bytes of a file's last lines; empty if the file cannot be read."""
     try:
         with open(path, "rb") as file:
             start, data = file.seek(0, os.SEEK_END), b""
@@ -62,7 +62,7 @@ def last_bytes(path: Path, lines: int) -> tuple[int, bytes]:
 
 
 def spot_checks(path: Path, end: int) -> list[Line]:
-    """Some objects from the start of a file to about byte `end`; each is half as far again as the one before."""
+    """Some objects from the start of a file to about byte `end`; each is 1.5 times as far in as the one before."""
     lines = []
     with contextlib.suppress(OSError), open(path, "rb") as file:
         while file.tell() < end:
@@ -79,7 +79,7 @@ class Tail:
 
     Attributes:
         offset: the next byte to read.
-        unreadable: how many lines of the present file were left out.
+        unreadable: how many lines of the current file were skipped.
         beginnings: how many files have appeared at this path since the start.
     """
 
@@ -128,7 +128,7 @@ def _json(data: bytes) -> object:
     except (msgspec.DecodeError, ValueError, RecursionError):
         pass
     try:
-        # Slower, and takes NaN and bytes that are not UTF-8.
+        # Slower, but accepts NaN and bytes that are not UTF-8.
         return json.loads(data.decode("utf-8", errors="replace"))
     except (ValueError, RecursionError):
         return None

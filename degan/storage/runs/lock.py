@@ -1,7 +1,7 @@
-"""One start of a run folder at a time, by a lock of the operating system.
+"""An operating-system lock that allows one launch per run folder at a time.
 
-The lock lies on a file beside the folder, which a run that could not begin does not leave. The kernel gives it back
-when the process ends, also by `kill -9` or with the whole machine. On NFS it holds for all hosts.
+The lock file is beside the folder, so a run that fails to start leaves no folder. The kernel releases the lock when the
+process ends, also after `kill -9` or a power cut. On NFS it holds for all hosts.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import IO
 from degan.errors import UsageError
 from degan.utils.locks import acquire, is_locked
 
-# A start that is refused looks again for so long: the process before may be about to end.
+# How long a launch retries the lock, because its holder may be about to exit.
 PATIENCE_S = 1.0
 
 
 @contextlib.contextmanager
 def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
-    """Keep every other start out of a run folder, of this host and of others, until the end.
+    """Lock a run folder against other launches, on any host, for the duration of the context.
 
     Args:
-        folder: need not be there yet.
-        warn: is told where the file system has no locks; the start goes on without.
+        folder: need not exist yet.
+        warn: called if the file system has no locks; the launch continues without one.
 
     Raises:
         UsageError: another process holds the folder, or its parent folder cannot be made.

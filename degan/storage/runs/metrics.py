@@ -1,13 +1,13 @@
 """The table of metrics, and the one parser of their names.
 
-A name on disk is `{family}{samples}_{source}`, as in `fid5000_classifier`, or one word, as `accuracy`. With `_floor`
-behind it, the name is that of the same metric for real samples.
+A name on disk is `{family}{samples}_{source}`, as in `fid5000_classifier`, or one word, as `accuracy`. The suffix
+`_floor` names the same metric for real samples.
 
 A new metric is one row in `KINDS`, and one function with its family's name in `degan.metrics.measures`. The evaluators,
 the log, the tables, the pages and the trackers take everything else from the row. A metric of a run folder that has a
 sample count and no row is shown after the others, under the name of its family.
 
-A metric of the user's has no row. Its line in metrics.jsonl has the user's name, with `better` and `ranks`.
+A custom metric has no row. Its line in metrics.jsonl has the user's name, with `better` and `ranks`.
 In memory the name carries these two (`custom_name`), so it clashes with no other, and `kind_of` needs nothing else.
 """
 
@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 FLOOR, BY_CLASS = "_floor", "_by_class"
-# The number of classes of the data, and the share of the training pictures that were searched for copies.
+# The number of classes of the data, and the share of the training images that were searched for copies.
 CLASSES, SEARCHED = "classes", "searched_dinov2"
-# Before the name of a feature network: the number of test samples, where these are too few for a distance.
+# Prefix of a feature network's name: the number of test samples, where these are too few for a distance.
 TEST_SAMPLES = "test_samples_"
 
 Better = Literal["lower", "higher"]
@@ -38,9 +38,9 @@ class Kind:
 
     Attributes:
         key: the name on disk without the number; the family alone where the row holds for every source.
-        word: for people, within a sentence.
+        word: its display name within a sentence.
         is_principal: whether a better value means a better model.
-        reads: what the metric's function gets: the features of each of these networks, or a classifier's answers.
+        reads: the inputs of its function: the features of each of these networks, or a classifier's outputs.
             Empty for a metric that is computed together with others.
         source: the end of the name on disk, where that is not the network.
         setting: the word in `run.metrics` that asks for the metric; "" where it is always measured.
@@ -48,7 +48,7 @@ class Kind:
         needs_floor: whether a value says little alone, so that its floor and its samples stand beside it in a log.
         beside: the name of a worker's metric that stands beside this one as its reference; "" for none.
         note: what the metric means, for a page.
-        caution: why a person must not rely on the metric, for a page.
+        caution: why the user should not rely on the metric, for a page.
     """
 
     key: str
@@ -205,7 +205,7 @@ class Name(NamedTuple):
 
 
 def custom_name(word: str, better: Better, ranks: bool) -> str:
-    """The name in memory of a metric of the user's; `ranks`: whether it ranks the models."""
+    """The name in memory of a custom metric; `ranks`: whether it ranks the models."""
     return f"{word}{_ARROWS[better]}{'*' * ranks}"
 
 
@@ -234,7 +234,7 @@ def name_in(line: Mapping[str, Any]) -> str:
 
 
 def parse(name: str) -> Name:
-    """`fid5000_classifier_floor` -> `("fid", 5000, "classifier", True)`; every text is a name."""
+    """`fid5000_classifier_floor` -> `("fid", 5000, "classifier", True)`; any string parses."""
     if is_custom(name.removesuffix(FLOOR)):
         return Name(name.removesuffix(FLOOR), None, "", name.endswith(FLOOR))
     stem = name.removesuffix(FLOOR)
@@ -254,7 +254,7 @@ def kind_of(name: str) -> Kind:
 
 
 def asked(reads: Network | Literal["answers"], settings: Iterable[str]) -> list[Kind]:
-    """The rows whose functions read this, of a run with these words in `run.metrics`."""
+    """The rows whose functions take this input, for a run with these entries in `run.metrics`."""
     return [kind for kind in KINDS if reads in kind.reads and kind.setting in ("", *settings)]
 
 

@@ -25,7 +25,7 @@ def as_metadata(names: Sequence[str]) -> dict[str, str]:
 
 
 def of_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
-    """The names of so many classes in the records of a run and of its worker; empty where these have none."""
+    """The class names in the records of a run or its worker; empty unless there are exactly `classes`."""
     for path in (home / DATA, run / SHARDS):
         names = read_object(path).get("classes")
         if isinstance(names, list) and len(names) == classes:

@@ -1,10 +1,10 @@
-"""The one table of all that can leave a worker.
+"""The single table of everything that can leave a worker.
 
 | reader | takes from the table |
 | --- | --- |
 | `degan.runtime.gate` | which kinds a run may send; it refuses all others |
 | `degan join` | the list that a site sees before it sends anything |
-| `degan record` | the words for a line of the record |
+| `degan record` | the description of a line of the record |
 | `degan.privacy` | the kinds that depend on the data and have no noise: with one of them no epsilon is stated |
 | `degan hosts` | which files stay on their host |
 | docs/outgoing.md | its table; a test compares them |
@@ -78,15 +78,15 @@ class Reader(enum.Enum):
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of thing that leaves a worker.
+    """One kind of outgoing message or file.
 
     Attributes:
         names: in the record; of a message on a stream also on the wire.
         what: its content, in any run.
         when: in which runs it is sent, for the user.
         is_sent: the same as a function of the settings, without regard to noise.
-        details: its content in one run, as one phrase or several; None or empty where `what` says all.
-        kept: a few words for it, where the relay of a study keeps it for `kept_s` and not for an hour.
+        details: its content in one run, as one phrase or several; None or empty if `what` is enough.
+        kept: a short name for it, if the relay of a study keeps it for `kept_s` and not for an hour.
     """
 
     names: tuple[str, ...]
@@ -140,7 +140,7 @@ def _only_tests(settings: Experiment) -> bool:
 
 
 def _is_custom(settings: Experiment) -> bool:
-    """Whether the algorithm is the user's or one of the library, whose vectors the settings do not tell."""
+    """Whether the algorithm is custom or from the library, so that the settings do not determine its vectors."""
     built_in = (Local, PartialExchange, Federated, MultiDiscriminator, Gossip, Cellular, OneShot)
     return type(settings.mode) not in built_in
 
@@ -177,7 +177,7 @@ def _infers_range(settings: Experiment) -> bool:
 
 
 def kept_s(settings: Experiment) -> float:
-    """For how many seconds after its end a worker's bundle can be read; a node keeps everything for an hour."""
+    """How many seconds a worker's bundle stays readable after its exit; a node keeps everything for an hour."""
     return settings.bus.keep_result_h * 3600 if _is_site(settings) else BUNDLE_S
 
 
@@ -191,7 +191,7 @@ def _is_local(settings: Experiment, network: str) -> bool:
 
 
 def _networks(settings: Experiment) -> str:
-    """The networks whose values leave, and what stays of them."""
+    """The networks whose values are sent, and which of their tensors stay local."""
     networks = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
     if settings.is_script:
         networks = ("the script's networks, without their frozen parameters",)
@@ -206,7 +206,7 @@ def _networks(settings: Experiment) -> str:
 
 
 def _buffers(settings: Experiment) -> list[str]:
-    """The buffers that may travel with the networks; the settings do not tell which ones a pattern keeps local."""
+    """The buffers that may travel with the networks; the settings do not show which ones stay local."""
     network = settings.model or settings.classifier
     has_spectral_norm = settings.regularisation.spectral_norm or isinstance(network, Projected)
     found = {
@@ -296,7 +296,7 @@ def _bundle(settings: Experiment) -> list[str]:
 
 
 def _may_sum(settings: Experiment) -> bool:
-    """Whether the workers may take a sum over all sites; the settings do not tell which layers a custom model has."""
+    """Whether the workers may take a sum over all sites; the settings do not show a custom model's layers."""
     if isinstance(settings.classifier, Pretrained):
         return _has_peers(settings) and not settings.init_from
     return (

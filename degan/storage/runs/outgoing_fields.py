@@ -7,7 +7,7 @@
 
 A `notice` quotes only the `hello` and the `lease` of two workers.
 
-To send a new field, add it here, and name it in the words of its kind in `degan.storage.runs.outgoing`.
+To send a new field, add it here, and name it in the description of its kind in `degan.storage.runs.outgoing`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from degan.storage.runs.outgoing import has_noise
 
 # --- metrics --------------------------------------------------------------------------------------------
 
-# Of a line of statistics, single numbers leave under any name, because the user names the losses; and these collections
-# about the exchange.
+# In a line of statistics, scalars leave under any name, because the user names the losses. So do these collections,
+# which describe the exchange.
 OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped_from", "g_parent", "mixture")
 # The fields of a line of statistics that do not depend on the data.
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
@@ -143,7 +143,7 @@ OF_FORM = ("sample_shape", "classes")
 
 
 def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[str, Any]:
-    """The facts of a bundle for an algorithm that reads at most the number of samples, which the first class has."""
+    """A bundle's metadata for an algorithm that reads at most the sample count, stored under the first class."""
     counts, channels = facts["counts"], len(facts["mean"])
     total = [sum(counts) if has_samples else 1.0] + [0.0] * (len(counts) - 1)
     return {"counts": total, "accuracy": None, "mean": [0.0] * channels, "std": [1.0] * channels}
@@ -206,7 +206,7 @@ def _is_standard(fact: object) -> bool:
 
 
 def allowed_facts(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """The facts as workers may compare them. The fingerprint in each header is computed from these too."""
+    """The metadata as workers may compare it. The fingerprint in each header is computed from these too."""
     is_noisy, allowed = has_noise(settings), {}
     for name, fact in facts.items():
         if name.startswith(RANGE) and not _is_standard(fact):

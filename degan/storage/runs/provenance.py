@@ -75,9 +75,9 @@ class Mark(NamedTuple):
     """The mark of a finished worker.
 
     Attributes:
-        incarnation: which has left it, and the worker's boards.
+        incarnation: the one that wrote the mark and the worker's boards.
         provenance: None for a mark of degan 0.2.0 that has other settings or seats.
-        fits: whether a worker with our settings has left it, and could have trained with us.
+        fits: whether its writer had the same settings, and so could have trained with this worker.
     """
 
     incarnation: str
@@ -116,7 +116,7 @@ def of(
     """The provenance of a worker's results.
 
     Args:
-        facts: those that all workers agree on, among them the class names.
+        facts: the metadata that all workers agree on, including the class names.
     """
     seats = seats_of(settings)
     terms = digest_of([degan.settings.between_workers(settings), seats])
@@ -127,7 +127,7 @@ def of(
 
 
 def from_plain(plain: object) -> Provenance | None:
-    """A provenance as another machine has written it; None where it is missing or malformed."""
+    """Validate a provenance from another machine; None if it is missing or malformed."""
     try:
         return msgspec.convert(plain, Provenance)
     except msgspec.ValidationError:
@@ -179,9 +179,9 @@ def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
 
 
 def by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, int]:
-    """The slot in which each of today's seats has left its record, in the order of the seats.
+    """The slot in which each current seat has left its record, in the order of the seats.
 
-    A seat's present slot comes first. So a site has one vote at most, and cannot take that of a site that has spoken.
+    A seat's current slot has priority. So a site has at most one vote, and cannot override another site's record.
     """
     slots: dict[str, int] = {}
     for number, seat in enumerate(seats_of(settings)):
@@ -191,7 +191,7 @@ def by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, 
 
 
 def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, Provenance]:
-    """Those that belong to this experiment, by seat.
+    """The provenances that belong to this experiment, by seat.
 
     After a change of the seats or another `FREE` setting the sites may have trained again. So an earlier result counts
     until enough sites to train have one under the new terms, and afterwards only if it has the same weights.
@@ -234,14 +234,14 @@ class Vote(NamedTuple):
         return statistics.mode(model.step for model, _ in named) if named else None
 
     def accepts(self, settings: Experiment, weights: str) -> bool:
-        """Whether these weights may stand for the result."""
+        """Whether these weights are acceptable as the result."""
         if self.agreed is not None:
             return weights == self.agreed[0].weights
         return not self.seats or not has_one_model(settings) and any(weights == one.weights for one, _ in self.seats)
 
 
 def agreed_model(finished: Collection[Provenance], board: str = RESULT) -> Vote:
-    """The vote on the model of a board. A site that has only taken a model adds no weight to it."""
+    """The vote on the model of a board. A site that has only downloaded a model has no vote."""
     known = [one for one in finished if board in one.models]
     seats: dict[tuple[Model, str], list[str]] = {}
     for one in known:

@@ -2,10 +2,10 @@
 
 `wN/received/000012.safetensors` has the vectors that worker N received in round 12, as they were decoded, with their
 noise. `3` has the weights of worker 3, and `3.statistics` its running statistics where the networks have some. The
-first and the last round of a recorded step are kept, and each file names its step. In the first round a vector is of
-its sender alone; in the last one it is an average of several workers, with less noise.
+first and the last round of a recorded step are kept, and each file names its step. In the first round a vector comes
+from its sender alone; in the last one it is an average of several workers, with less noise.
 
-The bundles of workers that speak once (`wN/bundles/3.safetensors`) are such vectors too, of their only round.
+In modes that exchange only once, the bundles (`wN/bundles/3.safetensors`) count as recordings of round 1.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Recorder:
         home: the folder of the worker.
         every: steps between two recorded ones.
         rounds_a_step: exchanges in a step, times the rounds of averaging in each.
-        log: called with one line for a person.
+        log: called with a message for the user.
     """
 
     def __init__(self, home: Path, every: int, rounds_a_step: int, log: Callable[[str], None]):
@@ -59,7 +59,7 @@ class Recorder:
         return (step + 1) % self._every == 0 and place in (0, self._rounds_a_step - 1)
 
     def write(self, round: int, vectors: Mapping[int, np.ndarray], statistics: Mapping[int, np.ndarray]) -> None:
-        """Keep the vectors of a round by their senders, each float32 (size,); none where nobody sent anything."""
+        """Save a round's vectors by sender, each float32 (size,); no file is written if there are none."""
         arrays = {str(sender): vector for sender, vector in vectors.items()}
         arrays |= {f"{sender}{STATISTICS}": vector for sender, vector in statistics.items()}
         if not arrays:
@@ -154,7 +154,7 @@ class Recording(NamedTuple):
 
 
 def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """The weights and running statistics in a bundle. Raises KeyError: it has no whole model."""
+    """The weights and running statistics in a bundle. Raises KeyError: it has no complete model."""
     for weights, statistics in MODELS:
         if bundle.keys() >= {*weights, *statistics}:
             return np.concatenate([bundle[name] for name in weights]), np.concatenate([bundle[n] for n in statistics])

@@ -1,14 +1,14 @@
 """The lines that workers write, as records: a `Worker` of statistics, and the metrics of all.
 
-Lines are added one by one, in the order of the files, so the same records serve a folder that is read whole and one
+Lines are added one by one, in the order of the files, so the same records serve a folder that is read at once and one
 that is followed while it grows. These rules always hold:
 
 * A value that is not a finite number is None.
 * A worker that restarted from a checkpoint wrote some steps twice: the newest line of a step is kept. A counter that
-  began again at zero continues from its earlier value.
-* A long record is thinned while it grows (`degan.storage.runs.thinning`). Last values, sums and growths are those of
-all lines.
-* Of a metric, the last line of a step is kept. Metrics are never thinned.
+  was reset continues from its earlier value.
+* A long record is thinned while it grows (`degan.storage.runs.thinning`). Last values, sums and growths cover all
+  lines.
+* For a metric, the last line of each step is kept. Metrics are never thinned.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ COUNTERS = (
     "swaps_missed",
     "alone_steps",
 )
-# Counts of things that should not happen; each line at which one has grown is an event.
+# Fault counters; each line at which one has increased is an event.
 FAULTS = ("dropped", "offences", "alone_steps")
-# Values of a single line whose sums are asked for, beside those of each peer in `behind`.
+# Per-line values that are summed, as is each peer's value in `behind`.
 SUMMED = ("step_s", "wait_s", "data_s")
 
 
@@ -51,7 +51,7 @@ class Sample(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """A count has grown `by` so much from the line of step `since` to the next line, that of `step`."""
+    """A counter has increased `by` this amount between the consecutive lines of steps `since` and `step`."""
 
     since: int
     step: int
@@ -60,7 +60,7 @@ class Growth(NamedTuple):
 
 
 class Sum(NamedTuple):
-    """The sum of a value over so many lines."""
+    """The sum of a value over a number of lines."""
 
     total: float = 0.0
     lines: int = 0
@@ -71,13 +71,13 @@ class Worker:
     """One worker's lines of stats.jsonl.
 
     Attributes:
-        lines: by rising step; thinned where they are many.
+        lines: by ascending step; thinned if there are many.
         dropped: messages by reason, over the whole run.
         restarts: (from step, to step).
-        incarnation: the place in `lines` at which the worker's present incarnation begins.
+        incarnation: the index in `lines` at which the worker's current incarnation begins.
         growths: by the keys of `FAULTS`.
-        foreseen: all restarts of the file, where they are known before; lines that they take back are not thinned.
-        is_exact: false after a restart has taken back thinned lines; the file must be read again, with `foreseen`.
+        foreseen: all restarts of the file, if known in advance; lines that they discard are not thinned.
+        is_exact: false after a restart has discarded thinned lines; the file must be read again, with `foreseen`.
     """
 
     number: int
@@ -88,7 +88,7 @@ class Worker:
     growths: dict[str, list[Growth]] = field(default_factory=lambda: {key: [] for key in FAULTS})
     foreseen: list[tuple[int, int]] = field(default_factory=list, compare=False)
     is_exact: bool = True
-    # Of each counter: its newest value, and what it had counted before it began again.
+    # Of each counter: its newest value, and its value before it was reset.
     _counts: dict[str, float] = field(default_factory=dict)
     _base: dict[str, float] = field(default_factory=dict)
     _dropped_base: dict[str, float] = field(default_factory=dict)
@@ -226,11 +226,11 @@ class Worker:
             self._left_out = _summed(left_out, self._left_out)
             self.lines[:end] = kept
             self.incarnation = self._place_of(begun_at)
-        # Where little can be left out, the next try waits longer: the time stays linear.
+        # If few lines can be dropped, the next attempt comes later, which keeps the total time linear.
         self._most_lines = max(thinning.MOST, len(self.lines) * 5 // 4)
 
     def _place_of(self, step: float) -> int:
-        """The place in `lines` of the first line at or after `step`."""
+        """The index in `lines` of the first line at or after `step`."""
         return bisect.bisect_left(self.lines, step, key=itemgetter("step"))
 
     def _around(self, key: str, step: float) -> tuple[tuple[int, float] | None, tuple[int, float] | None]:
@@ -282,7 +282,7 @@ class Records:
         return True
 
     def measured(self, name: str) -> dict[int, list[Sample]]:
-        """The samples of a metric by worker, each by rising step."""
+        """The samples of a metric by worker, each by ascending step."""
         return {
             worker: [Sample(step, self.workers[worker].seconds_at(step), value) for step, value in sorted(at.items())]
             for worker, at in sorted(self.measures.get(name, {}).items())
@@ -297,13 +297,13 @@ def number(value: object) -> float | None:
 
 
 def whole(value: object) -> int | None:
-    """`value` as a count; None where it is not a count."""
+    """`value` as a count; None unless it is a non-negative integer."""
     count = number(value)
     return int(count) if count is not None and count >= 0 and count.is_integer() else None
 
 
 def numbers(value: object) -> dict[str, float]:
-    """The finite numbers of a map; empty where `value` is no map."""
+    """The finite numbers of a map; empty if `value` is not a dict."""
     if not isinstance(value, dict):
         return {}
     return {key: finite for key, each in value.items() if (finite := number(each)) is not None}
@@ -324,7 +324,7 @@ def _summed(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
 
 
 def _continued(value: float, before: float | None, key: str, base: dict[str, float]) -> float:
-    """The continued counter: one that fell has begun again at zero, so its earlier value is added."""
+    """The continued counter: one that decreased was reset, so its earlier value is added."""
     if before is not None and value + base.get(key, 0.0) < before:
         base[key] = before
     return value + base.get(key, 0.0)

@@ -1,4 +1,4 @@
-"""The keys of older run folders in today's words: applied to every line of statistics that is read.
+"""Maps the keys of older run folders to the current ones, in every line of statistics that is read.
 
 A key that is renamed gets a row here, so that every run folder stays readable.
 """
@@ -14,7 +14,7 @@ REASONS = {"muted": "banned", "seal": "mac"}
 
 
 def in_todays_words(line: dict[str, Any]) -> dict[str, Any]:
-    """A copy of a line of stats.jsonl with today's keys; a new key that is already in the line is kept."""
+    """A copy of a line of stats.jsonl with the current keys; a new key that is already in the line is kept."""
     renamed = dict(line)
     for old, new in STATS.items():
         if old in renamed:

@@ -1,4 +1,4 @@
-"""What the leader of a study knows of its sites: the report that each site leaves, and `sites.json` with all."""
+"""What the organiser of a study knows of its sites: the report that each site leaves, and `sites.json` with all."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from degan.storage.runs.verdict import Count, Verdict
 from degan.utils.atomic import write_whole
 
 FILE = "sites.json"
-# Among the values of the final model's checkpoint: the digest of its weights.
+# The key of the weights' digest in the values of the final model's checkpoint.
 WEIGHTS = "weights"
 # The states of a site whose figures are not those of this experiment's result.
 OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
@@ -71,7 +71,7 @@ class Study(msgspec.Struct, frozen=True):
 
     Attributes:
         digests: the SHA-256 of each file of the study's code, and of its initial weights.
-        experiment: as of `Provenance`; "" in a folder of degan 0.2.0.
+        experiment: as in `Provenance`; "" in a folder of degan 0.2.0.
     """
 
     sites: list[Site]
@@ -91,7 +91,7 @@ def final_step(found: Sequence[Site], settings: Experiment, board: str = provena
 
 
 def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
-    """The sites, where one of another experiment has no figures, and one with another model has that state."""
+    """The sites after comparing their provenances: marked `OTHER_SETTINGS`, without metrics, or `OTHER_MODEL`."""
     known = {site.name: site.provenance for site in found if site.provenance}
     foreign = known.keys() - provenance.current(settings, known).keys()
     found = [
@@ -121,14 +121,14 @@ def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
 
 
 def is_mixed_by_leader(settings: Experiment) -> bool:
-    """Whether the leader builds the final model from the sites' generators. A custom algorithm may mix otherwise."""
+    """Whether the organiser mixes the final model from the sites' generators; a custom algorithm may differ."""
     if isinstance(settings.mode, Cellular):
         return outgoing.is_sent(settings, "final")
     return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
 
 
 def report_of(plain: dict[str, Any]) -> SiteReport | None:
-    """A report as another machine has written it; None where it is empty or malformed."""
+    """Validate a report from another machine; None if it is empty or malformed."""
     try:
         return msgspec.convert(plain, SiteReport)
     except msgspec.ValidationError:
@@ -136,7 +136,7 @@ def report_of(plain: dict[str, Any]) -> SiteReport | None:
 
 
 def read(folder: Path) -> Study | None:
-    """The study in a leader's folder; None for any other folder."""
+    """The study in an organiser's folder; None for any other folder."""
     try:
         return msgspec.convert(read_object(folder / FILE), Study)
     except msgspec.ValidationError:

@@ -1,4 +1,4 @@
-"""Whether a run goes on, and how it has ended: from its locks, its steps and its events."""
+"""Whether a run is active or how it ended, derived from its locks, its steps and its events."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class State(NamedTuple):
     """A run at one moment.
 
     Attributes:
-        why: the line that tells why a worker has failed, also of a run that the others have finished; else "".
+        why: why a worker has failed, even if the others have finished the run; otherwise "".
         step: of the furthest worker.
         steps: how many the run should have, if that is known.
         left_s: the time to the end of a running run, if its speed is known.
@@ -46,7 +46,7 @@ def of_run(run: Run) -> State:
 def of_worker(run: Run, number: int) -> Literal["training", "finished", "stopped"]:
     """The state of a worker; one that has failed is stopped."""
     pid = run.folder / f"w{number}" / "pid"
-    # The lock tells of a worker on another node of a job, whose process is not here.
+    # The lock detects a worker on another node of a job, whose process is not visible here.
     if holder(pid) is not None or is_locked(pid):
         return "training"
     end = events.end_of_worker(pid.parent)
@@ -77,7 +77,7 @@ def _ends(run: Run) -> dict[int, str]:
 
 
 def _failure(run: Run, unfinished: list[int]) -> str:
-    """Why a worker has failed: in its own words, else in those of the launcher; "" where none has."""
+    """Why a worker has failed: its own message, or else the launcher's; "" if none has failed."""
     ends = _ends(run) if unfinished else {}
     # The first to die is the cause; the others may have failed for lack of that worker.
     numbers = [number for number in (*ends, *unfinished) if number in unfinished]
@@ -95,7 +95,7 @@ def _failure(run: Run, unfinished: list[int]) -> str:
 
 
 def _left_s(run: Run, training: list[int]) -> float | None:
-    """The time that the slowest worker still trains, at the speed of its present incarnation."""
+    """The remaining time of the slowest worker, at the speed of its current incarnation."""
     if run.planned_steps is None:
         return None
     workers = [run.workers[number] for number in training]

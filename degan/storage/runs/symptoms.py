@@ -1,7 +1,7 @@
 """The signs that a GAN's training has gone wrong, each as one sentence with what to change.
 
-The worker's log, the pages and the tables all ask `of_run`. A symptom tells of the present, and goes when the run
-recovers. Lengths are counted in batches, because one step of a mode with rounds may have many.
+The worker's log, the pages and the tables all call `of_run`. A symptom describes the current state, and disappears when
+the run recovers. Lengths are counted in batches, because one step of a mode with rounds may have many.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.records import Records, Worker, number
 
-# A discriminator that guesses has 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, and so no row.
+# At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
 NEAR_ZERO = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
-# The discriminator has won where this share of the lines of so many newest batches is near zero.
+# The discriminator has won if its loss is near zero in this share of the lines of the most recent batches.
 STRETCH_BATCHES, MOSTLY = 500, 0.9
-# A generator has so many batches to learn this share of the classes.
+# A generator has this many batches to learn this share of the classes.
 BEGINNING_BATCHES, COVERED = 1000, 0.7
 # With fewer samples for each class, generated or held out, classes are missing by chance.
 SAMPLES_A_CLASS = 5
 # Samples are copies above this multiple of the floor.
 TIMES_FLOOR = 2
-# Below this variety the samples repeat a few pictures.
+# Below this variety the samples repeat a few images.
 LEAST_VARIETY = 0.5
 
 
 class Symptom(NamedTuple):
-    """What has happened, the figures of the first worker that shows it, what to change, and all such workers."""
+    """What has happened, the evidence of the first worker that shows it, what to change, and all such workers."""
 
     what: str
     evidence: str
@@ -38,7 +38,7 @@ class Symptom(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The symptom for a person."""
+        """The symptom as a sentence that names the workers."""
         first, others = self.workers[0], len(self.workers) - 1
         where = f"worker {first}" + (f" and {others} more" if others else "")
         return f"{self.what} on {where} ({self.evidence}): {self.advice}."
@@ -50,7 +50,7 @@ class Symptom(NamedTuple):
 
 
 def of_run(records: Records, settings: Experiment | None) -> list[Symptom]:
-    """The symptoms that the records show now, the gravest first; without settings only copies can be told."""
+    """The symptoms that the records show now, the gravest first; without settings only copies can be detected."""
     symptoms = []
     if evidence := _copies(records):
         changes = ["train on more images", *_augment(settings), "take an earlier checkpoint"]
@@ -117,7 +117,7 @@ def _won(records: Records, settings: Experiment) -> dict[int, str]:
 
 
 def _recent_losses(worker: Worker, settings: Experiment) -> list[float | None]:
-    """The discriminator's losses in the newest stretch; empty where the lines do not reach back so far."""
+    """The discriminator's losses in the last `STRETCH_BATCHES`; empty if the record is shorter."""
     now = _batches(worker.step or 0, worker.newest("images"), settings)
     losses: list[float | None] = []
     for line in reversed(worker.lines):

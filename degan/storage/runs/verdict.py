@@ -92,7 +92,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         chosen: the candidate that it is.
         validation: each candidate's figure on `cases` validation cases; None where it is undefined.
-        why_not: why nothing could be chosen, so that it is the lone model.
+        why_not: why no candidate could be chosen; the lone model is used then.
         gain: the lone model and this one, on test samples like the worker's own; None without such.
         joint, of_joint: the joint model's figure on the same samples, and its comparison with the lone one.
     """
@@ -110,15 +110,15 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """What one worker has gained.
 
     Attributes:
-        step: of the model that was judged.
-        why_not: why there is no verdict, and what to do about it; of all below only `personal` may be there then.
+        step: of the model that was evaluated.
+        why_not: why there is no verdict, and what to do about it; of the fields below, only `personal` may then be set.
         overall: on all test samples.
         own: on the test samples of the classes that the worker trains on; None where these are all or none.
         batches: of a classifier's training alone, or the passes of a script; None for a GAN.
         seeds: how many trainings each accuracy is the mean of.
         best_batches: after how many the model alone was best on the validation data; None where its last one counts.
         sites: both models at each site, where all sites are on one machine.
-        personal: with `run.personal`, as the next two.
+        personal: only with `run.personal`, like the next two.
         unseen: on the test samples of the classes that the worker does not train on; None where there are none.
         elsewhere: on the test samples of the other sites, where all are on one machine.
     """
