@@ -143,7 +143,9 @@ class Checkpoints:
         except (OSError, SafetensorError) as error:
             reason = getattr(error, "strerror", None) or " ".join(str(error).split())
             where = f"of step {checkpoint.step} in {self.folder}"
-            raise UsageError(f"cannot save the checkpoint {where}: {reason}") from None
+            raise UsageError(
+                f"cannot save the checkpoint {where}: {reason}; free space or repair the folder, and resume"
+            ) from None
 
         if may_prune:
             best = self.best_step() if self._keeps_best else None
@@ -308,7 +310,8 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
     for key in sorted(mine.keys() | theirs.keys()):
         if mine.get(key) != theirs.get(key) and (key in theirs or mine[key] or key in ONLY_WHEN_SET):
             raise UsageError(
-                f"{where} belongs to another experiment: {key} is {theirs.get(key)!r} there and {mine.get(key)!r} here"
+                f"{where} belongs to another experiment: {key} is {theirs.get(key)!r} there and "
+                f"{mine.get(key)!r} here; restore that setting, or choose another --out"
             )
 
 
@@ -345,8 +348,8 @@ def check_same_data(
         raise UsageError(
             f"the checkpoint of step {step} was trained on other data: "
             f"{values.get('data_summary')} (digest {digest}), and here is {found.summary()} "
-            f"(digest {found.digest}){f', with {changes}' if changes else ''}; bring that data back, or start a new "
-            "run, which init_from: RUN gives the weights of this one"
+            f"(digest {found.digest}){f', with {changes}' if changes else ''}; restore that data, or start a new "
+            "run from these weights with init_from: RUN"
         )
 
 

@@ -230,8 +230,8 @@ def of_metadata(metadata: Mapping[str, str], file: Path) -> Description:
 def foreign(file: Path) -> UsageError:
     """The error for a file without a description."""
     return UsageError(
-        f"{file} does not describe its model: it is a checkpoint's, an earlier degan's or another program's; name the "
-        "run folder, or a file that `python -m launch export` writes from it"
+        f"{file} does not describe its model: it comes from a checkpoint, an earlier degan or another program; "
+        "name the run folder, or a file that `python -m launch export` writes from it"
     )
 
 

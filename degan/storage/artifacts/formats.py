@@ -107,7 +107,9 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
     network(*inputs.values())
     if places != [parameter.data_ptr() for parameter in network.parameters()]:
         # torch's exporter would end this process with a segmentation fault.
-        raise UsageError("ONNX knows no network that replaces its parameters in forward; use a file that ends with .pt")
+        raise UsageError(
+            "ONNX cannot hold a network that replaces its parameters in forward; use a file that ends with .pt"
+        )
 
     shapes = tuple({0: torch.export.Dim.DYNAMIC} if tensor.dim() else {} for tensor in inputs.values())
     takes_any = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())

@@ -61,7 +61,7 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
         load_tensors(module, below(f"{network}.", model))
     custom, state = learner.custom_optimiser, below(CUSTOM, optimiser)
     if state and not custom:
-        raise ValueError("it was trained with your function optimiser; do the same now")
+        raise ValueError("it was trained with your function optimiser, which the code now lacks; restore it")
     if custom and state:
         custom.restore(state)
     elif custom:

@@ -247,4 +247,5 @@ def _network(settings: Experiment, shape: tuple[int, ...], path: Path) -> torch.
         classes = len(tensors["places.weight"]) if settings.conditional else 1
         return rebuilt(settings, shape, classes, tensors)
     except (OSError, SafetensorError, RuntimeError, KeyError, ValueError) as error:
-        raise UsageError(f"{path} is not a generator of this run: {' '.join(str(error).split())}") from None
+        reason = " ".join(str(error).split())
+        raise UsageError(f"{path} is not a generator of this run: {reason}; restore it, or resume the run") from None

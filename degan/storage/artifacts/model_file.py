@@ -43,7 +43,7 @@ def read(file: Path) -> tuple[Description, State]:
     """The description and the tensors of a file. Raises UsageError: it is foreign, damaged, or ONNX."""
     kind = _kind(file)
     if kind == ONNX:
-        raise UsageError(f"{file}: an ONNX file serves only predictions; name the run, or export it as .safetensors")
+        raise UsageError(f"{file}: an ONNX file can only predict; name the run, or export it as .safetensors")
     try:
         return _of_safetensors(file) if kind == SAFETENSORS else _of_torchscript(file)
     except UsageError:
@@ -56,14 +56,14 @@ def _kind(file: Path) -> str:
     if not file.is_file():
         raise UsageError(f"there is no file {file}; name a run folder, or a file of `python -m launch export`")
     if file.suffix.lower() not in KINDS:
-        raise UsageError(f"{file} is no model of degan; name a run folder, or an export: {', '.join(KINDS)}")
+        raise UsageError(f"{file} is not a degan model; name a run folder, or an export: {', '.join(KINDS)}")
     return file.suffix.lower()
 
 
 def _unreadable(file: Path, error: Exception) -> UsageError:
     if isinstance(error, OSError) and error.strerror:
         return UsageError(f"cannot read {file}: {error.strerror}")
-    return UsageError(f"{file} is damaged, or no model of degan ({reason_of(error)[:120]}); export the run again")
+    return UsageError(f"{file} is damaged, or not a degan model ({reason_of(error)[:120]}); export the run again")
 
 
 def _of_safetensors(file: Path) -> tuple[Description, State]:
@@ -178,7 +178,9 @@ class OnnxNetwork(nn.Module):
         for one, tensor in zip(inputs, tensors, strict=True):
             cast = tensor.detach().cpu().to(_DTYPES.get(one.dtype, tensor.dtype))
             if not cast.is_floating_point() and (cast != tensor.cpu()).any():
-                raise UsageError(f"{self._file} takes {one.dtype} as {one.name}, and these values are others")
+                raise UsageError(
+                    f"{self._file} takes {one.dtype} as {one.name}, which cannot hold these values; convert them"
+                )
             arrays[one.name] = cast.numpy()
         used = {one.name for one in self._session.get_inputs()}
         try:

@@ -36,7 +36,7 @@ STUDENT = Path("student", "best.safetensors")
 def settings_of(run: Path) -> Experiment:
     """The settings of a run folder. Raises UsageError: it is not a run folder."""
     if not (run / FILE).is_file():
-        raise UsageError(f"{run} is not a run folder (it has no {FILE})")
+        raise UsageError(f"{run} is not a run folder (it has no {FILE}); name one, such as runs/NAME")
     return degan.settings.load(run / FILE, is_start=False)
 
 

@@ -35,6 +35,7 @@ from degan.training.task import has_classes
 
 Metrics = TypeVar("Metrics")
 _BATCH = 256
+_RESTORE = "use the run's own experiment.yaml and code"
 
 
 @dataclass
@@ -199,14 +200,14 @@ class Saved:
             shape = tuple(int(n) for n in values["sample_shape"])
             classes = int(values["classes"]) if settings.classifier or settings.conditional else 1
         except (KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"the checkpoint does not fit the settings: {error!r} in its values") from None
+            raise UsageError(f"the checkpoint does not fit the settings: {error!r} in its values; {_RESTORE}") from None
 
         of_mixture = below(f"{MIXTURE}.", checkpoint.model)
         tensors = checkpoint if settings.classifier else of_mixture or below("ema.", checkpoint.model)
         try:
             network = rebuilt(settings, shape, classes, tensors, bool(of_mixture))
         except ValueError as error:
-            raise UsageError(f"the checkpoint does not fit the settings: {error}") from None
+            raise UsageError(f"the checkpoint does not fit the settings: {error}; {_RESTORE}") from None
         return cls(
             settings,
             worker,
@@ -234,7 +235,8 @@ class Saved:
         steps = sorted({saved.step for saved in workers})
         if len(steps) > 1:
             raise UsageError(
-                f"the newest checkpoints are of the steps {', '.join(map(str, steps))}; a mean needs one step"
+                f"the newest checkpoints are of the steps {', '.join(map(str, steps))}; a mean needs one step, so "
+                "resume the run to its end"
             )
         states = [saved.network.state_dict() for saved in workers]
         # Counts and indices have no mean, and infinities no distance.
@@ -265,7 +267,7 @@ class Saved:
         Raises:
             UsageError: names both.
         """
-        network = f"worker {self.worker}'s network of step {self.step}"
+        network = f"{self.settings.name_of(self.worker)}'s network of {self.settings.unit} {self.step}"
         is_generator = self.settings.classifier is None
         if is_generator != (settings.classifier is None):
             kind = "generator" if is_generator else "classifier"
@@ -297,7 +299,9 @@ class Saved:
             UsageError: the network is a classifier.
         """
         if self.settings.model is None:
-            raise UsageError(f"worker {self.worker} has trained a classifier, which generates nothing")
+            raise UsageError(
+                f"worker {self.worker} has trained a classifier, which generates nothing; use degan predict"
+            )
         while count:
             drawn = count if count < _BATCH + 16 else _BATCH
             yield from torch.randn(drawn, self.latent, generator=random).split(_BATCH)
@@ -343,7 +347,7 @@ def _check_one_owner(run: Path, name: str, owners: Sequence[int]) -> None:
 
 
 def _missing(run: Path, settings: Experiment, worker: int | None, name: Name | None) -> UsageError:
-    whose = "any worker" if worker is None else f"worker {worker}"
+    whose = "any worker" if worker is None else settings.name_of(worker)
     if name == "best":
         return UsageError(f"{run} has no best checkpoint of {whose}: {_why_no_best(run, settings, worker)}")
     if name == "student":
@@ -380,9 +384,8 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
         return "run.keep_best is off"
     homes = run.glob("w[0-9]*") if worker is None else [run / f"w{worker}"]
     if record := next((one for one in map(choice.read, homes) if one and one.choice.best), None):
-        return (
-            f"it was away at the best step, {record.choice.best}; repeat its command to get that model from the others"
-        )
+        best = f"the best {settings.unit}, {record.choice.best}"
+        return f"it was away at {best}; repeat its command to get that model from the others"
     if sites.read(run) is not None:
         return "no site has named a best round, which needs validation data; set data.validation: 0.1 in the study"
     return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"

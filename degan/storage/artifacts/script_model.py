@@ -88,10 +88,8 @@ class ScriptModel(NamedTuple):
         numbers = range(settings.workers) if worker is None else [worker]
         found = [number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()]
         if not found:
-            whose = "any worker" if worker is None else f"worker {worker}"
-            fix = (
-                f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "has it trained?"
-            )
+            whose = "any worker" if worker is None else settings.name_of(worker)
+            fix = f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "train it first"
             raise UsageError(f"{path} has no {f'model {own}' if own else 'checkpoint'} of {whose}; {fix}")
         if own and len(found) > 1:
             raise UsageError(f"{path} has a model {own} for each worker; choose one by --worker {found[0]} and so on")
@@ -124,7 +122,7 @@ class ScriptModel(NamedTuple):
             prefix = f"{CLASSIFIER}." if origin.is_single else ""
             return cls({prefix + name: one for name, one in load_file(path).items()}, origin)
         except (OSError, SafetensorError, KeyError, TypeError, msgspec.DecodeError) as error:
-            raise UsageError(f"{path} is not an export of a script's run: {error}") from None
+            raise UsageError(f"{path} is not an export of a script's run: {error}; export the run again") from None
 
     @property
     def lacks(self) -> str:

@@ -72,7 +72,7 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.counts is not None:
             found, members, alarms, held_out = self.counts
             if not (0 <= found <= members > 0 and 0 <= alarms <= held_out > 0):
-                raise ValueError("the counts are not of samples")
+                raise ValueError("expected found <= members and alarms <= held_out, with positive totals")
 
     @property
     def title(self) -> str:

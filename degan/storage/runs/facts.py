@@ -143,7 +143,8 @@ def best(run: Run, name: str) -> Point | None:
 def best_note(records: Records) -> str:
     """How the best value of the principal metric was chosen; "" if none was chosen."""
     if records.best_steps:
-        return "the best is the test value of the step that was best on validation data"
+        unit = "round" if has_rounds(records) else "step"
+        return f"the best is the test value of the {unit} that was best on validation data"
     if any(len(steps) > 2 for steps in records.measures.get(principal(records) or "", {}).values()):
         return "the best is chosen on the test data, so it is optimistic; set data.validation"
     return ""
@@ -386,19 +387,19 @@ class Event:
 
 def events(run: Run) -> list[Event]:
     """The events in the records of all workers, by time; at most `MOST_EVENTS` of each worker and kind."""
-    told: list[Event] = []
+    found: list[Event] = []
     for worker in run.workers.values():
-        told += _merged(_restarts(worker))
-        told += _merged(_peer_changes(run, worker))
-        told += _faults(worker, "dropped", "drop", "dropped {:,} messages")
-        told += _faults(worker, "offences", "offence", "counted {:,} violations")
-    return sorted(told, key=lambda event: event.seconds)
+        found += _merged(_restarts(run, worker))
+        found += _merged(_peer_changes(run, worker))
+        found += _faults(run, worker, "dropped", "drop", "dropped {:,} messages")
+        found += _faults(run, worker, "offences", "offence", "counted {:,} violations")
+    return sorted(found, key=lambda event: event.seconds)
 
 
-def _restarts(worker: Worker) -> Iterator[Event]:
+def _restarts(run: Run, worker: Worker) -> Iterator[Event]:
     for left, back in worker.restarts:
         if (at := worker.seconds_at(back)) is not None:
-            text = f"worker {worker.number} went back from step {left:,} to {back:,}"
+            text = f"{run.name_of(worker.number)} went back from {run.unit} {left:,} to {back:,}"
             yield Event(worker.number, at, "restart", text)
 
 
@@ -410,15 +411,16 @@ def _peer_changes(run: Run, worker: Worker) -> Iterator[Event]:
         seen, sees = whole(before.get("live_peers")), whole(line.get("live_peers"))
         if seen is None or sees is None or seen == sees or line["time_s"] is None or line["step"] == run.planned_steps:
             continue
-        text = f"worker {worker.number} saw {sees} live peers instead of {seen} at step {line['step']:,}"
+        who = run.name_of(worker.number)
+        text = f"{who} saw {sees} live peers instead of {seen} at {run.unit} {line['step']:,}"
         yield Event(worker.number, line["time_s"], "lost a peer" if sees < seen else "peer back", text)
 
 
-def _faults(worker: Worker, key: str, kind: str, what: str) -> Iterator[Event]:
+def _faults(run: Run, worker: Worker, key: str, kind: str, what: str) -> Iterator[Event]:
     for growths in _close_together(worker.growths[key], attrgetter("step")):
         last, amount = growths[-1], sum(map(attrgetter("by"), growths))
         if last.seconds is not None:
-            text = f"worker {worker.number} {what.format(amount)} until step {last.step:,}"
+            text = f"{run.name_of(worker.number)} {what.format(amount)} until {run.unit} {last.step:,}"
             yield Event(worker.number, last.seconds, kind, text, len(growths))
 
 

@@ -113,6 +113,15 @@ class Run(Records):
         block = self.plain.get("mode")
         return str(block.get("name", "")) if isinstance(block, dict) else ""
 
+    def name_of(self, worker: int) -> str:
+        """As `Experiment.name_of`, also without readable settings."""
+        return self.experiment.name_of(worker) if self.experiment else f"worker {worker}"
+
+    @property
+    def unit(self) -> str:
+        """As `Experiment.unit`, also without readable settings."""
+        return self.experiment.unit if self.experiment else "step"
+
     @property
     def seed(self) -> Any:
         """The seed, where the settings could be read."""

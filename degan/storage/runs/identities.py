@@ -119,7 +119,9 @@ class Identities:
             try:
                 write_whole(self._folder / PINNED, json.dumps({name: key.hex() for name, key in pinned.items()}))
             except OSError as error:
-                raise UsageError(f"cannot write {self._folder / PINNED}: {error.strerror or error}") from None
+                raise UsageError(
+                    f"cannot write {self._folder / PINNED}: {error.strerror or error}; check its folder"
+                ) from None
         self.pinned = pinned
 
 

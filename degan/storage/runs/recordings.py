@@ -158,7 +158,7 @@ def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]
     for weights, statistics in MODELS:
         if bundle.keys() >= {*weights, *statistics}:
             return np.concatenate([bundle[name] for name in weights]), np.concatenate([bundle[n] for n in statistics])
-    raise KeyError("it has no whole model")
+    raise KeyError("it has no complete model")
 
 
 def recordings(run: Path) -> list[Recording]:

@@ -83,14 +83,15 @@ def _failure(run: Run, unfinished: list[int]) -> str:
     numbers = [number for number in (*ends, *unfinished) if number in unfinished]
     own_ends = {number: events.end_of_worker(run.folder / f"w{number}") for number in numbers}
     for number, end in own_ends.items():
+        name = run.name_of(number)
         if end and end.name == "failed":
-            return end.why if end.why.startswith("worker ") else f"worker {number}: {end.why}"
+            return end.why if end.why.startswith(("worker ", f"{name} ")) else f"{name}: {end.why}"
         if ends.get(number):
             return ends[number]
     for number, end in own_ends.items():
         has_begun = (run.folder / f"w{number}" / "pid").exists()
         if has_begun and not end and number not in ends and not lock.is_held(run.folder):
-            return f"worker {number} has ended without a message: it was killed, or its machine went down"
+            return f"{run.name_of(number)} has ended without a message: it was killed, or its machine went down"
     return ""
 
 

@@ -29,18 +29,22 @@ LEAST_VARIETY = 0.5
 
 
 class Symptom(NamedTuple):
-    """What has happened, the evidence of the first worker that shows it, what to change, and all such workers."""
+    """What has happened, the evidence of the first worker that shows it, what to change, and all such workers.
+
+    `seat` is the name of the first, if seats have names.
+    """
 
     what: str
     evidence: str
     advice: str
     workers: tuple[int, ...]
+    seat: str = ""
 
     @property
     def sentence(self) -> str:
         """The symptom as a sentence that names the workers."""
-        first, others = self.workers[0], len(self.workers) - 1
-        where = f"worker {first}" + (f" and {others} more" if others else "")
+        others = len(self.workers) - 1
+        where = (self.seat or f"worker {self.workers[0]}") + (f" and {others} more" if others else "")
         return f"{self.what} on {where} ({self.evidence}): {self.advice}."
 
     @property
@@ -51,6 +55,11 @@ class Symptom(NamedTuple):
 
 def of_run(records: Records, settings: Experiment | None) -> list[Symptom]:
     """The symptoms that the records show now, the gravest first; without settings only copies can be detected."""
+    seats = dict(enumerate(settings.seats)) if settings else {}
+    return [symptom._replace(seat=seats.get(symptom.workers[0], "")) for symptom in _detect(records, settings)]
+
+
+def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
     symptoms = []
     if evidence := _copies(records):
         changes = ["train on more images", *_augment(settings), "take an earlier checkpoint"]

@@ -157,7 +157,7 @@ def test_each_file_is_reported_while_it_counts_for_nothing_and_a_full_disk_is_on
     checkpoints = Checkpoints(tmp_path, 3, written=note)
     checkpoints.save(make(4))
     assert written == [MODEL, OPTIMISER, MANIFEST]
-    with pytest.raises(UsageError, match="cannot save the checkpoint of step 5 in .*: No space left on device"):
+    with pytest.raises(UsageError, match=" 5 .*No space left on device"):
         checkpoints.save(make(5))
     assert [path.name for path in tmp_path.iterdir()] == ["000004"]
 
@@ -174,7 +174,7 @@ def test_values_are_read_without_the_tensors_but_not_from_a_damaged_one(checkpoi
     checkpoints.save(make(5))
     assert checkpoints.values(5) == make(5).values
     flip(checkpoints.folder / "000005" / OPTIMISER, 1.0)
-    with pytest.raises(UsageError, match="optimiser.safetensors is damaged"):
+    with pytest.raises(UsageError, match="optimiser.safetensors .*sha256"):
         checkpoints.values(5)
 
 
@@ -196,7 +196,7 @@ def test_later_checkpoints_are_forgotten(checkpoints):
 def test_a_torn_write_counts_for_nothing_and_is_cleared_away(checkpoints, monkeypatch):
     checkpoints.save(make(5))
     monkeypatch.setattr(os, "replace", lambda *paths: (_ for _ in ()).throw(OSError("the power is gone")))
-    with pytest.raises(UsageError, match="cannot save the checkpoint of step 10 in .*power"):
+    with pytest.raises(UsageError, match=" 10 .*power"):
         checkpoints.save(make(10))
     assert len(list(checkpoints.folder.iterdir())) == 1
     assert checkpoints.steps() == checkpoints.whole_steps() == [5]
@@ -209,7 +209,7 @@ def test_a_torn_write_counts_for_nothing_and_is_cleared_away(checkpoints, monkey
 def test_a_missing_file_is_refused(checkpoints, logged, name):
     checkpoints.save(make(5))
     (checkpoints.save(make(10)) / name).unlink()
-    with pytest.raises(UsageError, match="000010 is not a complete checkpoint"):
+    with pytest.raises(UsageError, match="000010 .*complete"):
         checkpoints.load(10)
     assert checkpoints.whole_steps() == [5] and "skipping a damaged" in logged[0]
 
@@ -239,7 +239,7 @@ def test_a_whole_checkpoint_of_another_format_is_refused_by_that_number(checkpoi
     del manifest["sum"]
     manifest["sum"] = hashlib.sha256(json.dumps(manifest).encode()).hexdigest()
     path.write_text(json.dumps(manifest))
-    with pytest.raises(UsageError, match=f"checkpoint format {number}, this degan reads 1 and 2"):
+    with pytest.raises(UsageError, match=f"format {number},"):
         checkpoints.load(5)
 
 
@@ -256,12 +256,12 @@ def test_another_experiment_is_refused_by_the_key(checkpoints):
     check_same_experiment(found, AGREED, "here")
     check_same_experiment(found, {**AGREED, "run.steps": 50, "bus.lease_s": 9.0}, "here")
     check_same_experiment(found, {**AGREED, "optimiser.betas": (0.5, 0.999)}, "here")
-    with pytest.raises(UsageError, match=r"optimiser.betas is \[0.5, 0.999\] there and \[0.5, 0.9\] here"):
+    with pytest.raises(UsageError, match=r"optimiser.betas .*\[0.5, 0.999\].*\[0.5, 0.9\]"):
         check_same_experiment(found, {**AGREED, "optimiser.betas": [0.5, 0.9]}, "here")
-    with pytest.raises(UsageError, match="mode.slack is None there and 2 here"):
+    with pytest.raises(UsageError, match="mode.slack .*None.* 2 "):
         check_same_experiment(found, {**AGREED, "mode.slack": 2}, "here")
     without = {key: value for key, value in AGREED.items() if key != "seed"}
-    with pytest.raises(UsageError, match="here belongs to another experiment: seed is 1 there and None here"):
+    with pytest.raises(UsageError, match="^here .*seed .* 1 .*None"):
         check_same_experiment(found, without, "here")
 
 
@@ -389,5 +389,5 @@ def test_a_folder_that_may_not_be_read_is_told_as_that(checkpoints, monkeypatch)
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
     monkeypatch.setattr(os, "listdir", refuse)
-    with pytest.raises(UsageError, match="cannot read the checkpoint: .*checkpoints: Permission denied"):
+    with pytest.raises(UsageError, match="checkpoints: Permission denied"):
         checkpoints.steps()

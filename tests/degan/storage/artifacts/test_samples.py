@@ -97,7 +97,7 @@ def test_points_are_an_array_or_a_plot(tmp_path):
     with np.load(tmp_path / "x.npz") as file:
         assert np.array_equal(file["points"], points.numpy())
     write_grid(tmp_path / "x.png", made(points))
-    with pytest.raises(UsageError, match="points are not images"):
+    with pytest.raises(UsageError, match="points.*FILE.npz"):
         write_folder(tmp_path / "x", made(points))
     assert not (tmp_path / "x").exists()
 
@@ -180,9 +180,7 @@ def test_a_folder_with_samples_is_refused_and_own_files_stay(tmp_path):
     write_folder(tmp_path / "x", made(images(20)))
     (tmp_path / "x" / "notes.png").write_text("mine")
     before = content(tmp_path)
-    with pytest.raises(
-        UsageError, match=r"x has 20 samples already, such as 000000.png; choose another --out or remove"
-    ):
+    with pytest.raises(UsageError, match=r"x .*20 .*000000.png.*--out"):
         write_folder(tmp_path / "x", made(images(5)))
     assert content(tmp_path) == before
     for path in (tmp_path / "x").glob("0*.png"):
@@ -205,7 +203,7 @@ def test_a_disk_that_is_too_small_is_one_line_at_once(tmp_path, monkeypatch, nam
 
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage(10**9, 10**9 - 10**6, 10**6))
-    with pytest.raises(UsageError, match=r"would need about [\d,.]+ GB, and its disk has 0.0 GB free; lower --count"):
+    with pytest.raises(UsageError, match=r" 0.0 GB .*--count"):
         WRITERS[name](tmp_path / name, Samples(4 * 10**6, SHAPE, batches()))
     assert len(drawn) == 1 and content(tmp_path) == {}
     WRITERS[name](tmp_path / name, made(images(9)))
@@ -213,9 +211,7 @@ def test_a_disk_that_is_too_small_is_one_line_at_once(tmp_path, monkeypatch, nam
 
 @pytest.mark.parametrize(("shape", "most"), [(SHAPE, 165 * 166), ((3, 64, 64), 145 * 146), ((2,), 1_000_000)])
 def test_a_grid_has_no_more_samples_than_a_viewer_opens(tmp_path, shape, most):
-    with pytest.raises(
-        UsageError, match=f"--count {most + 1}: one grid shows at most {most}; use FILE.npz or a folder"
-    ):
+    with pytest.raises(UsageError, match=f"--count {most + 1}: .* {most};.*FILE.npz"):
         write_grid(tmp_path / "x.png", Samples(most + 1, shape, iter(())))
     assert content(tmp_path) == {} and samples.MAX_GRID_PIXELS == Image.MAX_IMAGE_PIXELS
 

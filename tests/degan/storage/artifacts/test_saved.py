@@ -240,7 +240,7 @@ def test_the_mean_of_the_workers_and_their_distance_from_it(run, tmp_path):
     copy = shutil.copytree(run, tmp_path / "copy")
     for step in (3, 4):
         shutil.rmtree(copy / "w0" / "checkpoints" / f"{step:06d}")
-    with pytest.raises(UsageError, match="of the steps 2, 6"):
+    with pytest.raises(UsageError, match=" 2, 6"):
         Saved.mean([Saved.load(copy, 0), Saved.load(copy, 1)])
     shutil.rmtree(copy / "w1" / "checkpoints" / "000006")
     workers = [Saved.load(copy, worker) for worker in (0, 1)]

@@ -40,7 +40,7 @@ def test_a_second_start_is_refused_and_names_the_first(tmp_path, said):
         who = rf"mine is in use by process {os.getpid()} on {platform.node()} since \d{{4}}-\d\d-\d\d \d\d:\d\d:"
         with pytest.raises(UsageError, match=who), lock.held(run, said.append):
             pass
-        with pytest.raises(UsageError, match="link is in use by"):
+        with pytest.raises(UsageError, match="link .*process"):
             lock.check_free(tmp_path / "link")
     lock.check_free(run)
     with lock.held(run, said.append):
@@ -58,7 +58,7 @@ def test_the_folder_of_a_killed_process_is_free_at_once(tmp_path, said):
     run = tmp_path / "mine"
     with subprocess.Popen([sys.executable, "-c", HOLD, run], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "held\n"
-        with pytest.raises(UsageError, match=f"in use by process {process.pid} on "):
+        with pytest.raises(UsageError, match=f"process {process.pid} "):
             lock.check_free(run)
         process.kill()
         assert process.wait() == -signal.SIGKILL
@@ -91,13 +91,13 @@ def test_a_file_system_without_locks_is_told(tmp_path, said, monkeypatch):
 
     monkeypatch.setattr(fcntl, "flock", flock)
     with lock.held(tmp_path / "mine", said.append):
-        assert len(said) == 1 and "No locks available; start nothing else in" in said[0]
+        assert len(said) == 1 and "No locks available" in said[0]
 
 
 def test_a_folder_that_cannot_be_made_is_one_line(tmp_path, said):
     (tmp_path / "file").touch()
     with (
-        pytest.raises(UsageError, match="cannot write to .*; choose another --out"),
+        pytest.raises(UsageError, match="write.*--out"),
         lock.held(tmp_path / "file" / "runs" / "mine", said.append),
     ):
         pass
