@@ -116,8 +116,12 @@ class Checkpoints:
         written: Callable[[Path], None] = lambda path: None,
         hides_best: bool = False,
     ):
-        self.folder, self._keep, self._log, self._keeps_best = folder, keep, log, keeps_best
-        self._written, self._hides_best = written, hides_best
+        self.folder = folder
+        self._keep = keep
+        self._log = log
+        self._keeps_best = keeps_best
+        self._written = written
+        self._hides_best = hides_best
 
     def path(self, step: int) -> Path:
         """The folder of the checkpoint of a step."""
@@ -230,7 +234,8 @@ class Checkpoints:
         Raises:
             UsageError: a file may not be read.
         """
-        scores, steps = {}, self.steps()
+        scores = {}
+        steps = self.steps()
         for step in reversed(steps):
             try:
                 values = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))["values"]

@@ -44,7 +44,8 @@ def class_grid(
     footer = _NAME_HEIGHT if len(shown) < len(names) else 0
     sheet = Image.new("RGB", (blocks * (width + _BLOCK_GAP) - _BLOCK_GAP, rows * height + footer), _PAPER)
     for label, name in enumerate(shown):
-        left, top = label // rows * (width + _BLOCK_GAP), label % rows * height
+        left = label // rows * (width + _BLOCK_GAP)
+        top = label % rows * height
         _write(sheet, legible(name) or f"class {label}", left, top, width)
         images = take(label, count)
         if images is None:
@@ -65,7 +66,8 @@ def legible(name: str) -> str:
 
 def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> None:
     """Write a line. A long one is shortened in the middle, because similar names often differ at their end."""
-    fitting, kept = text, min(len(text), width)
+    fitting = text
+    kept = min(len(text), width)
     while kept > 2 and _font().getlength(fitting) > width - 2 * _MARGIN:
         kept -= 1
         fitting = f"{text[: kept - kept // 2]}...{text[-(kept // 2) :]}"

@@ -54,10 +54,12 @@ def for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Mod
         described = graph.described
     else:
         saved = Saved.load(path, worker, model)
-        described, network = _described(saved), remove_corrections(saved.network)
+        described = _described(saved)
+        network = remove_corrections(saved.network)
 
     # Plain values, so that a copy or a pickle of a custom network needs nothing of degan.
-    earlier, plain = vars(network).get("degan_description"), described.as_dict()
+    earlier = vars(network).get("degan_description")
+    plain = described.as_dict()
     is_free = getattr(network, "description", earlier) is earlier
     vars(network).update(dict.fromkeys(["degan_description", *["description"] * is_free], plain))
     return network

@@ -49,7 +49,8 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
         OSError: the file cannot be written.
     """
     expected = network(*inputs.values())
-    difference, largest = 0.0, LARGEST * (max(1.0, float(expected.abs().max())) if is_relative else 1.0)
+    difference = 0.0
+    largest = LARGEST * (max(1.0, float(expected.abs().max())) if is_relative else 1.0)
 
     def write_and_compare(file: Path) -> None:
         nonlocal difference

@@ -107,12 +107,15 @@ def magnification(height: int, width: int) -> int:
 def tiles(images: np.ndarray, columns: int) -> np.ndarray:
     """The grid of images, uint8 (n, height, width, channels); see `grid`."""
     factor = magnification(*images.shape[1:3])
-    count, height, width = len(images), images.shape[1] * factor, images.shape[2] * factor
+    count = len(images)
+    height = images.shape[1] * factor
+    width = images.shape[2] * factor
     columns = min(columns, count)
     rows = -(-count // columns)
     sheet = np.full((rows * (height + 1) - 1, columns * (width + 1) - 1, 3), GAP, dtype=np.uint8)
     for index, image in enumerate(images):
-        top, left = index // columns * (height + 1), index % columns * (width + 1)
+        top = index // columns * (height + 1)
+        left = index % columns * (width + 1)
         # One channel spreads over three.
         sheet[top : top + height, left : left + width] = image.repeat(factor, axis=0).repeat(factor, axis=1)
     return sheet
@@ -128,7 +131,8 @@ def _scatter(points: np.ndarray) -> np.ndarray:
     for chosen, colour in ((~stray, _INK), (stray, _STRAY)):
         # Each point covers a small disc with half its ink, so that dense places are darker.
         clear = np.ones((PLOT_PIXELS, PLOT_PIXELS), dtype=np.float32)
-        x, y = _pixel(points[chosen, 0]), PLOT_PIXELS - 1 - _pixel(points[chosen, 1])
+        x = _pixel(points[chosen, 0])
+        y = PLOT_PIXELS - 1 - _pixel(points[chosen, 1])
         for across in range(-2, 3):
             for down in range(-2, 3):
                 if across * across + down * down <= 5:

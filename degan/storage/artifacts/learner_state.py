@@ -59,7 +59,8 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
     """
     for network, module in learner.modules.items():
         load_tensors(module, below(f"{network}.", model))
-    custom, state = learner.custom_optimiser, below(CUSTOM, optimiser)
+    custom = learner.custom_optimiser
+    state = below(CUSTOM, optimiser)
     if state and not custom:
         raise ValueError("it was trained with your function optimiser, which the code now lacks; restore it")
     if custom and state:

@@ -57,7 +57,7 @@ class Member(NamedTuple):
     tensors: Mapping[str, torch.Tensor]
 
 
-class _Listed(msgspec.Struct):
+class _MemberEntry(msgspec.Struct):
     """A member in `mixture.yaml`."""
 
     file: str
@@ -67,21 +67,21 @@ class _Listed(msgspec.Struct):
     generation: int
 
 
-class _Scored(msgspec.Struct, kw_only=True):
+class _MixtureScore(msgspec.Struct, kw_only=True):
     """The part of `mixture.yaml` by which mixtures are compared."""
 
     score: float | None = None
 
 
-class _Listing(_Scored, kw_only=True):
+class _MixtureFile(_MixtureScore, kw_only=True):
     """All of `mixture.yaml`."""
 
     cell: int | None = None
     sample_shape: tuple[int, ...]
-    members: list[_Listed]
+    members: list[_MemberEntry]
 
 
-_Read = TypeVar("_Read", bound=_Scored)
+_Content = TypeVar("_Content", bound=_MixtureScore)
 
 
 def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], **more: Any) -> None:
@@ -99,7 +99,7 @@ def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], 
         name = f"{FOLDER}/{member.cell}-{member.place}-{member.generation}.safetensors"
         # Overwrite an existing file too: a resumed run may have trained another network by then.
         write_whole(folder / name, save({key: tensor.contiguous() for key, tensor in member.tensors.items()}))
-        listed.append(_Listed(name, member.weight, member.cell, member.place, member.generation))
+        listed.append(_MemberEntry(name, member.weight, member.cell, member.place, member.generation))
     content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, listed))}
     write_whole(folder / FILE, dump(content))
 
@@ -143,14 +143,14 @@ class Mixture:
         if settings.model is None or not (folder / FILE).is_file():
             raise UsageError(f"{folder} has no mixture yet; {WHEN}")
 
-        listing = _read(folder / FILE, _Listing)
+        listing = _read(folder / FILE, _MixtureFile)
         files = [folder / member.file for member in listing.members]
         if not files or not all(file.resolve().is_relative_to(folder.resolve()) for file in files):
             raise _no_mixture(folder / FILE)
         try:
             networks = [_network(settings, listing.sample_shape, file) for file in files]
         except UsageError:
-            if _read(folder / FILE, _Listing).members == listing.members:
+            if _read(folder / FILE, _MixtureFile).members == listing.members:
                 raise
             # Its worker has written the next one meanwhile.
             return cls.load(run, cell)
@@ -197,7 +197,7 @@ def write_best(run: Path) -> None:
     """Name the cell with the best mixture in `best.yaml`. Raises UsageError, OSError."""
     cell = best_cell(run)
     path = f"w{cell}/{FILE}"
-    write_whole(run / BEST, dump({"cell": cell, "score": _read(run / path, _Scored).score, "mixture": path}))
+    write_whole(run / BEST, dump({"cell": cell, "score": _read(run / path, _MixtureScore).score, "mixture": path}))
 
 
 def of_cells(run: Path) -> list[Mixture]:
@@ -220,14 +220,14 @@ def _scores(run: Path) -> dict[int, float]:
     scores = {}
     for path in run.glob(f"w[0-9]*/{FILE}"):
         with contextlib.suppress(UsageError, ValueError):
-            score = _read(path, _Scored).score
+            score = _read(path, _MixtureScore).score
             scores[int(path.parent.name[1:])] = score if score and math.isfinite(score) else math.inf
     if not scores:
         raise UsageError(f"{run} has no mixture yet; {WHEN}")
     return scores
 
 
-def _read(path: Path, wanted: type[_Read]) -> _Read:
+def _read(path: Path, wanted: type[_Content]) -> _Content:
     """A mixture's file, or a part of it. Raises UsageError."""
     values = degan.settings.parse(text_files.read(path, str(path)), str(path))
     try:

@@ -109,7 +109,9 @@ def _of_torchscript(file: Path) -> tuple[Description, State]:
     with zipfile.ZipFile(file) as archive:
         extras = {name.partition("/extra/")[2]: name for name in archive.namelist()}
         texts = {key: archive.read(extras[key]).decode() for key in (description.KEY, TENSORS) if key in extras}
-        described, entries, tensors = description.of_metadata(texts, file), entries_of(archive), {}
+        described = description.of_metadata(texts, file)
+        entries = entries_of(archive)
+        tensors = {}
         for name, (digest, dtype, shape) in json.loads(texts[TENSORS]).items():
             if digest not in entries:
                 raise ValueError(f"it lacks the tensor {name}")

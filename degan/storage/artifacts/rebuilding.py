@@ -90,7 +90,8 @@ def generated(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Ten
 def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
     """The network of a .safetensors or .pt file, as `rebuilt`. Raises UsageError: it has none that can be built."""
     described, tensors = model_file.read(file)
-    settings, stream = described.experiment(), "student" if described.training.model == "student" else "weights"
+    settings = described.experiment()
+    stream = "student" if described.training.model == "student" else "weights"
     is_mixture = settings.model is not None and "shares" in tensors and bool(below("members.0.", tensors))
     # An exported generator has been calibrated. Calibrating again allocates the buffers, which the file then fills.
     plain = {name: one for name, one in tensors.items() if settings.model is None or not name.endswith(CALIBRATED)}

@@ -38,7 +38,7 @@ _COLUMNS = "file_name", "label", "class_index"
 MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger images are refused by Pillow and others.
 MAX_PLOT_POINTS = 1_000_000
 _BLOCK_BYTES = 4096  # A file occupies whole blocks.
-_PICTURE = re.compile(r"[0-9]{6,}\.png")
+_IMAGE_NAME = re.compile(r"[0-9]{6,}\.png")
 
 
 @dataclass(frozen=True)
@@ -151,7 +151,7 @@ def write_folder(path: Path, samples: Samples) -> None:
         OSError: a file cannot be written.
     """
     check_images(samples)
-    if path.exists() and (old := [name for name in os.listdir(path) if _PICTURE.fullmatch(name)]):
+    if path.exists() and (old := [name for name in os.listdir(path) if _IMAGE_NAME.fullmatch(name)]):
         raise UsageError(
             f"{path} has {len(old)} samples already, such as {min(old)}; choose another --out or remove them"
         )
@@ -173,7 +173,7 @@ def has_other_labels(path: Path) -> bool:
         return False
     with contextlib.suppress(OSError, ValueError, csv.Error), open(path / LABELS, encoding="utf-8", newline="") as file:
         rows = csv.reader(file)
-        return tuple(next(rows, ())) != _COLUMNS or not all(row and _PICTURE.fullmatch(row[0]) for row in rows)
+        return tuple(next(rows, ())) != _COLUMNS or not all(row and _IMAGE_NAME.fullmatch(row[0]) for row in rows)
     return True
 
 
@@ -227,13 +227,14 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
             for name in names():
                 Path(hidden, name).rename(path / name)
         except BaseException:
-            _take_back(Path(hidden), path, names())
+            _undo_moves(Path(hidden), path, names())
             raise
 
 
 def _write_images(temporary: Path, samples: Samples, path: Path, in_folders: bool) -> int:
     """Write the images that are meant for `path`, and their labels, into a folder on its disk; returns their number."""
-    folders, written = samples.folders, 0
+    folders = samples.folders
+    written = 0
     with open(temporary / LABELS, "w", encoding="utf-8", newline="") as file:
         table = csv.writer(file, lineterminator="\n")
         table.writerow(_COLUMNS)
@@ -262,7 +263,7 @@ def _most_tiles(tiles: int) -> int:
     return side * (side + 1) if side * (side + 1) <= tiles else side**2
 
 
-def _take_back(temporary: Path, path: Path, names: Iterable[str]) -> None:
+def _undo_moves(temporary: Path, path: Path, names: Iterable[str]) -> None:
     """Undo the moves from the folder `temporary` to `path`."""
     for name in names:
         if not (temporary / name).exists():

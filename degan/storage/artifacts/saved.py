@@ -74,7 +74,8 @@ class Saved:
     def description(self) -> Description:
         if isinstance(self.origin, Description):
             return self.origin
-        settings, home = self.settings, self.origin / f"w{self.worker}"
+        settings = self.settings
+        home = self.origin / f"w{self.worker}"
         is_alone = "alone" in (self.name, self.chosen)
         training = Training(self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone)
         return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
@@ -101,7 +102,8 @@ class Saved:
         if model_file.is_file(run):
             check_no_choice(run, worker, model)
             return cls._of_export(run)
-        settings, stored = settings_of(run), cls.stored_as(run, model)
+        settings = settings_of(run)
+        stored = cls.stored_as(run, model)
         if stored == "mixture":
             return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
@@ -157,7 +159,8 @@ class Saved:
 
     @classmethod
     def _of_mixture(cls, run: Path, mixture: Mixture) -> Saved:
-        settings, first = mixture.settings, mixture.networks[0]
+        settings = mixture.settings
+        first = mixture.networks[0]
         home = run if mixture.cell is None else run / f"w{mixture.cell}"
         classes = getattr(first, "classes", 0) if settings.conditional else 0
         latent = models.latent_of(first, settings.gan.latent)
@@ -180,7 +183,8 @@ class Saved:
         Raises:
             DamagedError: all are damaged.
         """
-        steps, damage = checkpoints.steps(), None
+        steps = checkpoints.steps()
+        damage = None
         for step in filter(None, [checkpoints.best_step()]) if best else reversed(steps):
             try:
                 return cls._build(settings, worker, read(checkpoints.path(step)))

@@ -155,7 +155,8 @@ class ScriptModel(NamedTuple):
         Raises:
             UsageError: they have other layers or frozen parameters; they are unchanged then.
         """
-        networks, origin = networks_of(model), self.origin
+        networks = networks_of(model)
+        origin = self.origin
         known = list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
         if not origin.is_single and CLASSIFIER in networks and CLASSIFIER not in known:
             raise UsageError(f"the run has the networks {', '.join(known)}; give a dict, as {{{known[0]!r}: network}}")

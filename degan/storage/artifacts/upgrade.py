@@ -23,7 +23,8 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
     Raises:
         KeyError, TypeError, ValueError: not a manifest of format 1.
     """
-    agreed, values = renamed(manifest["agreed"], is_start=False), dict(manifest["values"])
+    agreed = renamed(manifest["agreed"], is_start=False)
+    values = dict(manifest["values"])
     outdated = []
     mode = dict(values.get("mode", {}))
     if "carry" in mode:
@@ -31,7 +32,8 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
         broken = {"broken": rule["broken"]} if "broken" in rule else {}
         mode["rule"] = broken | {"offences": rule.get("strikes", [])}
         if manifest["agreed"].get("mode.updates") == "alternating":
-            mode["followed"], outdated = {}, ["mode.norms"]
+            mode["followed"] = {}
+            outdated = ["mode.norms"]
         mode["followed"] = {
             peer: [incarnation, rounds[-1], numbers[-1]]
             for peer, (incarnation, rounds, numbers) in mode["followed"].items()

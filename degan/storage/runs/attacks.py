@@ -106,7 +106,8 @@ def write_findings(run: Path, kind: str, findings: Iterable[Finding]) -> None:
 
 def read_findings(run: Path) -> tuple[list[Finding], int]:
     """The findings in a run folder, in order, and the number of invalid lines."""
-    tail, findings = Tail(run / FILE), []
+    tail = Tail(run / FILE)
+    findings = []
     for line in itertools.chain.from_iterable(tail.batches(is_ended=True)):
         try:
             findings.append(msgspec.convert(line, Finding))

@@ -67,9 +67,12 @@ def read(home: Path, log_every: int) -> Attendance:
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((home / FILE).read_bytes(), type=Attendance)
 
-    found, last_step, drawn = Attendance(), 0, 0
+    found = Attendance()
+    last_step = 0
+    drawn = 0
     for line in read_lines(home / STATS) if (home / STATS).is_file() else ():
-        step, images = whole(line.get("step")) or 0, whole(line.get("images")) or 0
+        step = whole(line.get("step")) or 0
+        images = whole(line.get("images")) or 0
         if step > last_step and images != drawn:
             _add(found.took_part, max(last_step + 1, step - (step - 1) % max(1, log_every)), step)
         last_step, drawn = max(last_step, step), images

@@ -23,7 +23,7 @@ from typing import Any
 SUMS = b', "messages": %12d, "bytes": %18d, "sha256": "%b"}\n'
 
 
-class Line:
+class AuditLine:
     """The sums of one day, kind and receiver.
 
     Attributes:
@@ -51,13 +51,16 @@ class Record:
     """
 
     def __init__(self, path: Path, incarnation: str, today: Callable[[], datetime.date] = datetime.date.today):
-        self.path, self._incarnation, self._today = path, incarnation, today
+        self.path = path
+        self._incarnation = incarnation
+        self._today = today
         self._lock = threading.Lock()
         self._day = today()
-        self._lines: dict[tuple[str, str], Line] = {}
+        self._lines: dict[tuple[str, str], AuditLine] = {}
         self._handle: int | None = None
         # The file that has our lines, and its size after the last of them.
-        self._inode, self._size = -1, 0
+        self._inode = -1
+        self._size = 0
 
     def note(
         self, kind: str, receiver: str, what: str, payload: bytes | bytearray | memoryview, header_bytes: int = 0
@@ -72,11 +75,12 @@ class Record:
         """
         with self._lock:
             if (day := self._today()) != self._day:
-                self._day, self._lines = day, {}
+                self._day = day
+                self._lines = {}
             line = self._lines.get((kind, receiver))
             if line is None:
                 fields = {"day": day.isoformat(), "kind": kind, "to": receiver, "incarnation": self._incarnation}
-                line = Line(fields | {"what": what})
+                line = AuditLine(fields | {"what": what})
             handle = self._open()
 
             before = line.messages, line.bytes, line.digest.copy()
@@ -103,14 +107,15 @@ class Record:
         self._close()
         handle = self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
         if not is_same:
-            self._inode, self._size = -1, 0
+            self._inode = -1
+            self._size = 0
             for line in self._lines.values():
                 line.offset = None
                 self._write(handle, line)
             self._inode = os.fstat(handle).st_ino
         return handle
 
-    def _write(self, handle: int, line: Line) -> None:
+    def _write(self, handle: int, line: AuditLine) -> None:
         sums = line.sums()
         if line.offset is not None:
             _check_written(os.pwrite(handle, sums, line.offset), sums)

@@ -29,7 +29,7 @@ RECENT = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.
 MOST_EVENTS = 100
 
-_Thing = TypeVar("_Thing")
+_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,8 @@ def measure(records: Records, name: str | None, worker: int) -> Measure:
 
 def best(run: Run, name: str) -> Point | None:
     """The point of `curve` at the run's best round, in the sense of `Measure`; None where there is none."""
-    points, pick = curve(run, name), min if metrics.is_lower_better(name) else max
+    points = curve(run, name)
+    pick = min if metrics.is_lower_better(name) else max
     if not run.best_steps:
         return pick(points, key=lambda point: point.value, default=None)
     # Workers that train alone each choose for themselves, and the curve is that of the worst.
@@ -154,7 +155,8 @@ def basis_notes(records: Records) -> list[str]:
     """A sentence for each metric that omits test cases, or is only a mean of batches."""
     notes = []
     for name, lines in records.details.items():
-        word, left_out = metrics.kind_of(name).word, max(whole(one.get("left_out")) or 0 for one in lines.values())
+        word = metrics.kind_of(name).word
+        left_out = max(whole(one.get("left_out")) or 0 for one in lines.values())
         if any(one.get("mean_of_batches") is True for one in lines.values()):
             notes.append(f"{word} is a mean of batches, not its value on the whole test part; the log has the fix")
         elif left_out and name != "loss":
@@ -250,7 +252,8 @@ def predicted_bytes(run: Run) -> float | None:
 
 def images_per_s(run: Run) -> float | None:
     """Images that all workers trained on, per second of the whole run."""
-    images, took_s = total(run, "images"), seconds(run)
+    images = total(run, "images")
+    took_s = seconds(run)
     return images / took_s if images is not None and took_s else None
 
 
@@ -418,7 +421,8 @@ def _peer_changes(run: Run, worker: Worker) -> Iterator[Event]:
 
 def _faults(run: Run, worker: Worker, key: str, kind: str, what: str) -> Iterator[Event]:
     for growths in _close_together(worker.growths[key], attrgetter("step")):
-        last, amount = growths[-1], sum(map(attrgetter("by"), growths))
+        last = growths[-1]
+        amount = sum(map(attrgetter("by"), growths))
         if last.seconds is not None:
             text = f"{run.name_of(worker.number)} {what.format(amount)} until {run.unit} {last.step:,}"
             yield Event(worker.number, last.seconds, kind, text, len(growths))
@@ -432,13 +436,14 @@ def _merged(single: Iterable[Event]) -> Iterator[Event]:
             yield Event(first.worker, first.seconds, first.kind, text, 1 + len(more))
 
 
-def _close_together(things: list[_Thing], when: Callable[[_Thing], float]) -> list[list[_Thing]]:
+def _close_together(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
     """Group items, which are sorted by `when`, into at most `MOST_EVENTS` intervals."""
-    if len(things) <= MOST_EVENTS:
-        return [[each] for each in things]
-    first, stretch = when(things[0]), (when(things[-1]) - when(things[0])) / MOST_EVENTS
-    borders = [bisect.bisect_left(things, first + place * stretch, key=when) for place in range(MOST_EVENTS)]
-    return [things[start:end] for start, end in itertools.pairwise([*borders, len(things)]) if end > start]
+    if len(items) <= MOST_EVENTS:
+        return [[each] for each in items]
+    first = when(items[0])
+    stretch = (when(items[-1]) - when(items[0])) / MOST_EVENTS
+    borders = [bisect.bisect_left(items, first + place * stretch, key=when) for place in range(MOST_EVENTS)]
+    return [items[start:end] for start, end in itertools.pairwise([*borders, len(items)]) if end > start]
 
 
 # --- rounds -------------------------------------------------------------------------------------------
@@ -460,7 +465,8 @@ def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[Sample]:
     by_step: dict[int, tuple[bool, Sample]] = {}
     for index, worker in run.workers.items():
         for line in worker.lines:
-            leads, known = line.get("leader") == index, by_step.get(line["step"])
+            leads = line.get("leader") == index
+            known = by_step.get(line["step"])
             if key in line and (leads or by_others) and (known is None or (leads and not known[0])):
                 by_step[line["step"]] = leads, Sample(line["step"], line["time_s"], number(line[key]))
     return [sample for _, (_, sample) in sorted(by_step.items())]

@@ -23,8 +23,7 @@ from urllib.parse import urlsplit
 from degan.errors import UsageError, without_passwords
 from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
-from degan.storage.runs import choice, sites, verdict
-from degan.storage.runs import images as pictures
+from degan.storage.runs import choice, images, sites, verdict
 from degan.storage.runs.attacks import FILE as ATTACKS
 from degan.storage.runs.attacks import Finding, read_findings
 from degan.storage.runs.feed import Feed
@@ -195,9 +194,9 @@ class RunReader:
         run, homes = self._records(is_ended, is_brief=False)
         _read_parts(run, homes)
         if has_pictures:
-            run.pictures, run.pictures_left_out = pictures.film(self.folder / REALS, homes, MAX_PICTURES)
-            run.newest = pictures.of_workers(homes, pictures.FAKES, MAX_PICTURES)
-            run.nearest = pictures.of_workers(homes, NEAREST, MAX_PICTURES)
+            run.pictures, run.pictures_left_out = images.film(self.folder / REALS, homes, MAX_PICTURES)
+            run.newest = images.of_workers(homes, images.FAKES, MAX_PICTURES)
+            run.nearest = images.of_workers(homes, NEAREST, MAX_PICTURES)
         return run
 
     def glance(self) -> Run:

@@ -87,7 +87,8 @@ class Identities:
     """
 
     def __init__(self, settings: Experiment, worker: int, run: Path | None):
-        self._seat, self._listed = seats_of(settings)[worker], settings.privacy.identities
+        self._seat = seats_of(settings)[worker]
+        self._listed = settings.privacy.identities
         self._folder = None if run is None else run / FOLDER / self._seat
         self.key = Ed25519PrivateKey.generate() if self._folder is None else _own_key(self._folder)
         self.pinned = {} if self._folder is None else read_pinned(self._folder)
@@ -99,7 +100,8 @@ class Identities:
 
     def trust(self, seat: str, identity: bytes) -> bool:
         """Pin the identity that a seat shows; returns whether it is new. Raises UntrustedError, UsageError."""
-        before, found = self.pinned.get(seat), fingerprint(identity)
+        before = self.pinned.get(seat)
+        found = fingerprint(identity)
         if before == identity:
             return False
         if seat == self._seat or found not in self._listed and (before is not None or self._listed):

@@ -55,22 +55,23 @@ def film(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[Pictur
     keep = min(len(names), most)
     if size := sum(_size(fakes[name][0] / name) for name in _evenly(names, keep)):
         keep = min(keep, max(2, MAX_BYTES * keep // size))
-    pictures = [Picture("reals", whole_png(reals))]
+    images = [Picture("reals", whole_png(reals))]
     for name in _evenly(names, keep):
         folder, remark = fakes[name]
-        pictures.append(Picture(name.removesuffix(".png") + remark, whole_png(folder / name)))
-    return [picture for picture in pictures if picture.data], len(names) - keep
+        images.append(Picture(name.removesuffix(".png") + remark, whole_png(folder / name)))
+    return [image for image in images if image.data], len(names) - keep
 
 
 def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, Picture]:
     """Each worker's newest image that matches the pattern, for as many workers as fit."""
-    pictures, room = {}, MAX_BYTES
+    images = {}
+    room = MAX_BYTES
     for index, home in list(homes.items())[:most]:
         path = _newest(home, pattern)
         if path is not None and 0 < len(data := whole_png(path)) <= room:
-            pictures[index] = Picture(path.stem, data)
+            images[index] = Picture(path.stem, data)
             room -= len(data)
-    return pictures
+    return images
 
 
 def newest_samples(folder: Path) -> Path | None:

@@ -24,8 +24,9 @@ class Journal:
 
     def __init__(self, run: Path, worker: int, log: Callable[[str], None]):
         self.folder = run / f"w{worker}"
-        self._worker, self._log = worker, log
-        self._has_said = False
+        self._worker = worker
+        self._log = log
+        self._has_warned = False
         self._stats = self.folder / STATS
         self._metrics = run / METRICS
         self._newest: dict[str, Any] = {"stats": {}, "metrics": {}}
@@ -60,6 +61,6 @@ class Journal:
         try:
             append_json(path, line)
         except OSError as error:
-            if not self._has_said:
+            if not self._has_warned:
                 self._log(f"cannot write to {path}: {error.strerror}; continuing without these records")
-            self._has_said = True
+            self._has_warned = True

@@ -49,7 +49,8 @@ def last_bytes(path: Path, lines: int) -> tuple[int, bytes]:
     """The offset and the bytes of a file's last lines; empty if the file cannot be read."""
     try:
         with open(path, "rb") as file:
-            start, data = file.seek(0, os.SEEK_END), b""
+            start = file.seek(0, os.SEEK_END)
+            data = b""
             while start and data.count(b"\n") <= lines:
                 size = min(start, max(4096, len(data)))
                 start = file.seek(start - size)

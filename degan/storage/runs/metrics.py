@@ -226,7 +226,8 @@ def as_fields(name: str) -> dict[str, Any]:
 
 def name_in(line: Mapping[str, Any]) -> str:
     """The name in memory of the metric of a line; the inverse of `plain` and `as_fields`."""
-    name, better = str(line.get("metric")), line.get("better")
+    name = str(line.get("metric"))
+    better = line.get("better")
     if better not in ("lower", "higher"):
         return name
     # The line may come from another site.

@@ -30,12 +30,12 @@ def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> No
     group = parser.add_mutually_exclusive_group()
     text = f"which model: {', '.join(NAMES)} (default: the final one)"
     group.add_argument("--model", choices=NAMES, metavar="NAME", help=text)
-    group.add_argument("--best", action=_Short, default=False, nargs=0, help="as --model best")
+    group.add_argument("--best", action=_ModelSwitch, default=False, nargs=0, help="as --model best")
     if has_mixture:
-        group.add_argument("--mixture", action=_Short, default=False, nargs=0, help="as --model mixture")
+        group.add_argument("--mixture", action=_ModelSwitch, default=False, nargs=0, help="as --model mixture")
 
 
-class _Short(argparse.Action):
+class _ModelSwitch(argparse.Action):
     """A switch that stands for `--model` with its own name."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:

@@ -46,7 +46,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.images import FAKES
-from degan.storage.runs.statistics import Answer, Share
+from degan.storage.runs.statistics import Share, StatsAnswer
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)
@@ -225,7 +225,8 @@ def _buffers(settings: Experiment) -> list[str]:
 
 
 def _trained(settings: Experiment) -> list[str]:
-    mode, networks = settings.mode, _networks(settings)
+    mode = settings.mode
+    networks = _networks(settings)
     if settings.has_epsilon:
         of_generator = "class counts, means and covariances of coarse pixels, and means of pretrained features"
         sums = of_generator if settings.classifier is None else "a count, pretrained features, and gradients"
@@ -728,7 +729,7 @@ def of_statistics(share: Share) -> list[Kind]:
     return [BY_NAME["stats" if share == "site" else "masked_stats"], BY_NAME["stats_offer"]]
 
 
-def kind_of_answer(answer: Answer) -> str:
+def kind_of_answer(answer: StatsAnswer) -> str:
     """The kind of a message of `degan stats`, by the most that it reveals."""
     return "stats" if answer.summary else "masked_stats" if answer.masked or answer.total else "stats_offer"
 

@@ -144,14 +144,16 @@ OF_FORM = ("sample_shape", "classes")
 
 def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[str, Any]:
     """A bundle's metadata for an algorithm that reads at most the sample count, stored under the first class."""
-    counts, channels = facts["counts"], len(facts["mean"])
+    counts = facts["counts"]
+    channels = len(facts["mean"])
     total = [sum(counts) if has_samples else 1.0] + [0.0] * (len(counts) - 1)
     return {"counts": total, "accuracy": None, "mean": [0.0] * channels, "std": [1.0] * channels}
 
 
 def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """As `parts_of_report`. A count of 1 says only that a worker has the class."""
-    counts, told = facts["counts"], {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
+    counts = facts["counts"]
+    told = {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
     if told != without_summary(facts):
         yield "summary", told
     if max(counts) > 1:
@@ -207,7 +209,8 @@ def _is_standard(fact: object) -> bool:
 
 def allowed_facts(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
     """The metadata as workers may compare it. The fingerprint in each header is computed from these too."""
-    is_noisy, allowed = has_noise(settings), {}
+    is_noisy = has_noise(settings)
+    allowed = {}
     for name, fact in facts.items():
         if name.startswith(RANGE) and not _is_standard(fact):
             checksum = "" if is_noisy else f", checksum {hashlib.sha256(str(fact).encode()).hexdigest()[:4]}"

@@ -150,7 +150,9 @@ def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Ma
 
     # The marks of stored studies include the batch size.
     ours = _fingerprint(degan.settings.between_workers(settings)), _fingerprint(degan.settings.agreed(settings))
-    mine, seats, marks = of(settings, 0), seats_of(settings), {}
+    mine = of(settings, 0)
+    seats = seats_of(settings)
+    marks = {}
     for slot, note in sorted(notes.items()):
         incarnation, _, text = note[FINGERPRINT_BYTES:].partition(b"\n")
         fits = note.startswith(ours)

@@ -50,7 +50,10 @@ class Recorder:
     """
 
     def __init__(self, home: Path, every: int, rounds_a_step: int, log: Callable[[str], None]):
-        self._folder, self._every, self._rounds_a_step, self._log = home / FOLDER, every, rounds_a_step, log
+        self._folder = home / FOLDER
+        self._every = every
+        self._rounds_a_step = rounds_a_step
+        self._log = log
         self._has_failed = False
 
     def is_due(self, round: int) -> bool:
@@ -133,9 +136,9 @@ class Recording(NamedTuple):
                 step = (file.metadata() or {}).get(STEP)
                 return None if step is None else int(step)
         except (OSError, SafetensorError, ValueError) as error:
-            raise self._misfit(error) from None
+            raise self._invalid(error) from None
 
-    def _misfit(self, error: Exception) -> UsageError:
+    def _invalid(self, error: Exception) -> UsageError:
         return UsageError(f"{self.path} is not a recording: {error}; remove this file")
 
     def read(self) -> dict[int, tuple[np.ndarray, np.ndarray | None]]:
@@ -150,7 +153,7 @@ class Recording(NamedTuple):
                 return {int(self.path.stem): _model_of(arrays)}
             return {int(name): (arrays[name], arrays.get(name + STATISTICS)) for name in arrays if name.isdecimal()}
         except (OSError, SafetensorError, KeyError) as error:
-            raise self._misfit(error) from None
+            raise self._invalid(error) from None
 
 
 def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:

@@ -190,7 +190,8 @@ class Worker:
     def _count(self, line: Line) -> None:
         """Continue the counters of a new line, and note the faults that have grown."""
         counts, base, before = self._counts, self._base, self.line
-        alone_before, clock_base = counts.get("alone_steps", 0), base.get("time_s")
+        alone_before = counts.get("alone_steps", 0)
+        clock_base = base.get("time_s")
         for key in COUNTERS:
             if key in line:
                 value = line[key] = number(line[key])
@@ -266,11 +267,14 @@ class Records:
 
     def add_metric(self, line: Line) -> bool:
         """Add a line of metrics.jsonl; False if the line has no step."""
-        step, worker, name = whole(line.get("step")), whole(line.get("worker")), line.get("metric")
+        step = whole(line.get("step"))
+        worker = whole(line.get("worker"))
+        name = line.get("metric")
         if step is None:
             return False
         if worker is not None and isinstance(name, str):
-            name, value = metrics.name_in(line), line.get("value")
+            name = metrics.name_in(line)
+            value = line.get("value")
             self.workers.setdefault(worker, Worker(worker))
             self.details.setdefault(name, {})[worker] = line
             if (best := whole(line.get("best_step"))) is not None:

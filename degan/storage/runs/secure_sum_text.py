@@ -10,7 +10,8 @@ def statement(settings: Experiment) -> list[str]:
     """In plain words, a paragraph each; empty without a secure sum."""
     if not settings.privacy.has_secure_sum:
         return []
-    least, workers = settings.privacy.least_sites(settings.workers), settings.workers
+    least = settings.privacy.least_sites(settings.workers)
+    workers = settings.workers
     is_all = least == workers
     colluding = "any one other site" if least == 3 else f"up to {least - 2} other sites that work together"
     sites = f"all {workers} sites" if is_all else f"at least {least} of the {workers} sites"

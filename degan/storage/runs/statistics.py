@@ -114,7 +114,7 @@ class Summary(msgspec.Struct, frozen=True):
         return len(set(self.histograms)) > 1
 
 
-class Offer(msgspec.Struct, frozen=True):
+class SumOffer(msgspec.Struct, frozen=True):
     """A site's terms for a sum.
 
     Attributes:
@@ -143,7 +143,7 @@ class Refusal(enum.Enum):
     INCOMPLETE = "it shares only a sum, which another site has not completed; repeat the command"
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True, tag="statistics"):
+class StatsAnswer(msgspec.Struct, frozen=True, omit_defaults=True, tag="statistics"):
     """All that a site has at the relay for one request; each message replaces the one before.
 
     Attributes:
@@ -153,7 +153,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True, tag="statistics"):
     """
 
     summary: Summary | None = None
-    offer: Offer | None = None
+    offer: SumOffer | None = None
     cohort: dict[str, bytes] = {}
     masked: bytes = b""
     total: Summary | None = None
@@ -173,10 +173,10 @@ def check(settings: Experiment) -> None:
         )
 
 
-def decode(message: bytes) -> Answer | None:
+def decode(message: bytes) -> StatsAnswer | None:
     """None for an empty or invalid message."""
     try:
-        return msgspec.msgpack.decode(message, type=Answer)
+        return msgspec.msgpack.decode(message, type=StatsAnswer)
     except msgspec.MsgspecError:
         return None
 
@@ -197,11 +197,13 @@ class Statistics(msgspec.Struct, frozen=True):
     missing: dict[str, str]
 
     @classmethod
-    def of(cls, study: str, seats: Sequence[str], answers: dict[str, Answer], states: dict[str, str]) -> Statistics:
+    def of(
+        cls, study: str, seats: Sequence[str], answers: dict[str, StatsAnswer], states: dict[str, str]
+    ) -> Statistics:
         """`states` has the reason for each seat without a final answer."""
         answered = [(seat, answers[seat]) for seat in seats if seat in answers]
         sites = {seat: answer.summary for seat, answer in answered if answer.summary}
-        of_sum = next((answer for _, answer in answered if answer.total), Answer())
+        of_sum = next((answer for _, answer in answered if answer.total), StatsAnswer())
         reasons = states | {seat: answer.refusal.value for seat, answer in answered if answer.refusal}
         missing = {seat: reasons[seat] for seat in seats if seat not in sites and seat not in of_sum.cohort}
         return cls(study, sites, of_sum.total, tuple(of_sum.cohort), missing)

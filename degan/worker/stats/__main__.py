@@ -26,7 +26,7 @@ from degan.settings.schema.privacy import LEAST_SITES
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.provenance import seats_of
-from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Answer, Refusal, Share
+from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Refusal, Share, StatsAnswer
 from degan.utils import console
 from degan.utils.atomic import write_whole
 from degan.worker.console import Console
@@ -40,7 +40,7 @@ COPY = "statistics.json"
 
 
 class RelayBoard:
-    """The answers at the relay; see `degan.worker.stats.masked_sum.Board`.
+    """The answers at the relay; see `degan.worker.stats.masked_sum.AnswerBoard`.
 
     Args:
         absent: returns the workers that will not answer.
@@ -52,7 +52,7 @@ class RelayBoard:
         self._timeout_s = settings.bus.stall_timeout_s
         self._absent = absent
 
-    def post(self, answer: Answer) -> None:
+    def post(self, answer: StatsAnswer) -> None:
         kind = outgoing.kind_of_answer(answer)
         self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_S)
 
@@ -76,7 +76,7 @@ def answer(
     settings: Experiment, worker: int, board: RelayBoard, options: argparse.Namespace, log: Callable[[str], None]
 ) -> None:
     """Answer one request. Raises UsageError, PeersError."""
-    before = board.read().get(seats_of(settings)[worker], Answer())
+    before = board.read().get(seats_of(settings)[worker], StatsAnswer())
     if before.is_final or before.masked:
         # A second term could be masked for another cohort.
         board.post(before if before.is_final else msgspec.structs.replace(before, refusal=Refusal.INCOMPLETE))
@@ -84,10 +84,10 @@ def answer(
 
     summary = summarise(settings, worker, options.min_count)
     if summary is None:
-        final = Answer(refusal=Refusal.FEW_PATIENTS)
+        final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
         write_whole(options.out / COPY, msgspec.json.format(msgspec.json.encode(summary)))
-        final = Answer(summary=summary)
+        final = StatsAnswer(summary=summary)
     if summary is not None and options.share == "sum":
         keyring = _keyring(settings, worker, options, log)
         final = MaskedSum(summary, keyring, settings.name, options.site_folder, board, log).run()

@@ -31,25 +31,25 @@ from degan.storage.runs.statistics import (
     CHANNELS,
     FEATURES,
     SIZE_EDGES,
-    Answer,
     ClassSummary,
-    Offer,
     Omission,
     Refusal,
+    StatsAnswer,
     Summary,
+    SumOffer,
 )
 from degan.utils.atomic import write_whole
 
 # In the site's folder: the seats of the sums that it has been in.
 EARLIER = "summed-with.json"
 
-Answers = Mapping[str, Answer]
+Answers = Mapping[str, StatsAnswer]
 
 
-class Board(Protocol):
+class AnswerBoard(Protocol):
     """The answers of all seats to one request."""
 
-    def post(self, answer: Answer) -> None:
+    def post(self, answer: StatsAnswer) -> None:
         """Replace this site's answer."""
 
     def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:
@@ -93,7 +93,7 @@ def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -
     )
 
 
-def choose_cohort(offers: Mapping[str, Offer]) -> list[str]:
+def choose_cohort(offers: Mapping[str, SumOffer]) -> list[str]:
     """The largest group of sites that all accept a sum over it, in the order of `offers`; empty if there is none."""
     groups: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for seat, offer in offers.items():
@@ -117,7 +117,13 @@ class MaskedSum:
     """
 
     def __init__(
-        self, summary: Summary, keyring: Keyring, request: str, folder: Path, board: Board, log: Callable[[str], None]
+        self,
+        summary: Summary,
+        keyring: Keyring,
+        request: str,
+        folder: Path,
+        board: AnswerBoard,
+        log: Callable[[str], None],
     ):
         self._summary = summary
         self._keyring = keyring
@@ -129,11 +135,11 @@ class MaskedSum:
 
         layout = json.dumps([[one.name for one in summary.classes], summary.has_images, summary.is_rounded])
         card = msgspec.msgpack.encode(keyring.card)
-        self._offer = Offer(card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._earlier())
+        self._offer = SumOffer(card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._earlier())
 
-    def run(self) -> Answer:
+    def run(self) -> StatsAnswer:
         """Post all messages but the final one, which is returned. Raises UsageError: the site's files are damaged."""
-        self._board.post(Answer(offer=self._offer))
+        self._board.post(StatsAnswer(offer=self._offer))
         seats = self._keyring.seats
         answers = self._board.wait(lambda answers: [] if _cohort_in(answers) else set(seats) - set(answers))
         offers = {seat: offer for seat in seats if seat in answers and (offer := answers[seat].offer)}
@@ -142,15 +148,15 @@ class MaskedSum:
         first = next(iter(cohort), self._seat)
         if self._seat in cohort and first != self._seat:
             answers = self._board.wait(
-                lambda answers: [] if _cohort_in(answers) or answers.get(first, Answer()).is_final else [first]
+                lambda answers: [] if _cohort_in(answers) or answers.get(first, StatsAnswer()).is_final else [first]
             )
             cohort = _cohort_in(answers)
             if not cohort:
-                return Answer(refusal=Refusal.INCOMPLETE)
+                return StatsAnswer(refusal=Refusal.INCOMPLETE)
 
         if refusal := self._check(cohort, offers):
             # The offer stays, so that the others find the same reason.
-            return Answer(offer=self._offer, refusal=refusal)
+            return StatsAnswer(offer=self._offer, refusal=refusal)
         try:
             cards = [msgspec.msgpack.decode(card, type=Card) for card in cohort.values()]
             if [card.seat for card in cards] != list(cohort):
@@ -158,16 +164,16 @@ class MaskedSum:
             masks = self._keyring.pair_masks(cards, ["statistics", self._request, self._offer.layout])
         except (RefusedError, UntrustedError, msgspec.MsgspecError) as error:
             self._log(f"warning: this site takes no part in the sum: {error}")
-            return Answer(refusal=Refusal.UNTRUSTED)
+            return StatsAnswer(refusal=Refusal.UNTRUSTED)
 
         self._remember(cohort)
-        mine = Answer(offer=self._offer, cohort=cohort, masked=masked(to_vector(self._summary), masks).tobytes())
+        mine = StatsAnswer(offer=self._offer, cohort=cohort, masked=masked(to_vector(self._summary), masks).tobytes())
         self._board.post(mine)
         answers = self._board.wait(lambda answers: [seat for seat in cohort if _is_pending(answers.get(seat))])
-        total = self._total(mine, [answers.get(seat, Answer()) for seat in cohort])
+        total = self._total(mine, [answers.get(seat, StatsAnswer()) for seat in cohort])
         return msgspec.structs.replace(mine, total=total, refusal=None if total else Refusal.INCOMPLETE)
 
-    def _check(self, cohort: Mapping[str, bytes], offers: Mapping[str, Offer]) -> Refusal | None:
+    def _check(self, cohort: Mapping[str, bytes], offers: Mapping[str, SumOffer]) -> Refusal | None:
         """Why this site stays out of a cohort."""
         mine = self._offer
         is_member = cohort.get(self._seat) == mine.card
@@ -187,7 +193,7 @@ class MaskedSum:
             return Refusal.OTHER_SITES
         return Refusal.FEW_SITES
 
-    def _total(self, mine: Answer, answers: list[Answer]) -> Summary | None:
+    def _total(self, mine: StatsAnswer, answers: list[StatsAnswer]) -> Summary | None:
         if any(one.cohort != mine.cohort or len(one.masked) != len(mine.masked) for one in answers):
             return None
         vector = total_of([np.frombuffer(one.masked, "<u4").reshape(LIMBS, -1) for one in answers])
@@ -215,5 +221,5 @@ def _cohort_in(answers: Answers) -> dict[str, bytes]:
     return next((answer.cohort for answer in answers.values() if answer.cohort), {})
 
 
-def _is_pending(answer: Answer | None) -> bool:
+def _is_pending(answer: StatsAnswer | None) -> bool:
     return answer is None or not (answer.masked or answer.is_final)

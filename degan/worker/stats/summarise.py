@@ -46,7 +46,7 @@ OMISSIONS = {
 }
 
 
-class Samples(NamedTuple):
+class SiteSamples(NamedTuple):
     """The samples of all parts.
 
     Attributes:
@@ -62,8 +62,8 @@ class Samples(NamedTuple):
     patients: np.ndarray
     is_named: np.ndarray
 
-    def where(self, is_kept: np.ndarray) -> Samples:
-        return Samples(self.sources, *(values[is_kept] for values in self[1:]))
+    def where(self, is_kept: np.ndarray) -> SiteSamples:
+        return SiteSamples(self.sources, *(values[is_kept] for values in self[1:]))
 
     def count_patients(self, is_counted: np.ndarray | slice = slice(None)) -> int:
         return len(np.unique(self.patients[is_counted]))
@@ -125,10 +125,10 @@ def _rounded(count: int, step: int) -> int:
     return count - count % step
 
 
-def _samples_of(sources: Sequence[Source]) -> Samples:
+def _samples_of(sources: Sequence[Source]) -> SiteSamples:
     numbers: dict[Hashable, int] = {}
     patients = [patient for part, source in enumerate(sources) for patient in _patients(part, source)]
-    return Samples(
+    return SiteSamples(
         sources,
         parts=np.repeat(np.arange(len(sources)), list(map(len, sources))),
         indices=np.concatenate([np.arange(len(source)) for source in sources]),
@@ -154,7 +154,7 @@ def _left_out(reasons: Mapping[str, tuple[int, str]], min_count: int) -> tuple[i
     return tuple(_rounded(counts[omission], min_count) for omission in Omission)
 
 
-def _sizes(samples: Samples, min_count: int) -> tuple[tuple[int, ...], tuple[int, int] | None]:
+def _sizes(samples: SiteSamples, min_count: int) -> tuple[tuple[int, ...], tuple[int, int] | None]:
     """`Summary.sizes` and `Summary.usual_size`."""
     of_parts = [source.file_sizes or [source.sample_shape[:0:-1]] * len(source) for source in samples.sources]
     sizes = np.array([of_parts[part][index] for part, index in zip(samples.parts, samples.indices, strict=True)])
@@ -169,7 +169,7 @@ def _sizes(samples: Samples, min_count: int) -> tuple[tuple[int, ...], tuple[int
     return counts, (width, height) if is_shown and count >= USUAL_SHARE * len(sizes) else None
 
 
-def _images(samples: Samples, image_size: int) -> Iterator[np.ndarray]:
+def _images(samples: SiteSamples, image_size: int) -> Iterator[np.ndarray]:
     """Each sample in order, as uint8 (CHANNELS, pixels)."""
     for part, original in enumerate(samples.sources):
         indices = samples.indices[samples.parts == part]
@@ -186,7 +186,9 @@ def _images(samples: Samples, image_size: int) -> Iterator[np.ndarray]:
                 yield image if len(image) == CHANNELS else np.broadcast_to(image.ravel(), (CHANNELS, image.size))
 
 
-def _intensities(samples: Samples, image_size: int, min_count: int) -> tuple[np.ndarray, tuple[tuple[float, ...], ...]]:
+def _intensities(
+    samples: SiteSamples, image_size: int, min_count: int
+) -> tuple[np.ndarray, tuple[tuple[float, ...], ...]]:
     """The `FEATURES` of each sample, and `Summary.histograms`."""
     features = np.empty((len(samples.labels), len(FEATURES)))
     pixels = np.zeros((CHANNELS, BINS), np.int64)

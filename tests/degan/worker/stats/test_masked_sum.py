@@ -13,7 +13,7 @@ from degan.runtime.gate import Gate, UnlistedError
 from degan.runtime.secure_sum.before_training import LIMBS, total_of
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.statistics import Answer, Offer, Refusal, Statistics
+from degan.storage.runs.statistics import Refusal, Statistics, StatsAnswer, SumOffer
 from degan.worker.stats import __main__ as site
 from degan.worker.stats.masked_sum import choose_cohort
 from tests.support.statistics import SEATS, settings_of, summary_of, write_images
@@ -119,7 +119,7 @@ def test_a_late_site_stays_out_and_a_restarted_one_masks_nothing_again(ask):
 
 def test_the_cohort_has_only_sites_that_accept_it():
     def offers(*terms):
-        return {str(number): Offer(b"", layout, 3, least) for number, (layout, least) in enumerate(terms)}
+        return {str(number): SumOffer(b"", layout, 3, least) for number, (layout, least) in enumerate(terms)}
 
     assert choose_cohort(offers(("x", 3), ("y", 3), ("x", 3), ("x", 3), ("x", 5))) == ["0", "2", "3"]
     assert choose_cohort(offers(("x", 3), ("x", 3), ("x", 4), ("x", 5))) == []
@@ -129,12 +129,12 @@ def test_the_gate_of_a_site_that_shares_only_a_sum_refuses_its_summary(data):
     settings, marks = settings_of(data[0]), {}
     board = site.RelayBoard(Gate(Marks(0, marks), settings, None, outgoing.of_statistics("sum")), settings, list)
     with pytest.raises(UnlistedError):
-        board.post(Answer(summary=summary_of(data[0] / "porto")))
+        board.post(StatsAnswer(summary=summary_of(data[0] / "porto")))
     assert not marks
 
 
 def test_a_malformed_summary_is_no_answer(data):
-    fields = msgspec.to_builtins(Answer(summary=summary_of(data[0] / "porto")))
+    fields = msgspec.to_builtins(StatsAnswer(summary=summary_of(data[0] / "porto")))
     assert statistics.decode(msgspec.msgpack.encode(fields)).summary.samples == 4
     for key, value in (("sizes", [1]), ("classes", [{"name": "a"}]), ("patients", 0), ("histograms", [])):
         changed = fields | {"summary": fields["summary"] | {key: value}}
