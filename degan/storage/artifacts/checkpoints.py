@@ -105,6 +105,7 @@ class Checkpoints:
         written: called with each file after its write; may raise OSError, as a full disk does.
         hides_best: whether `whole_steps` leaves out a checkpoint that stays only because it is the best. The other
             workers see these steps, and which one is the best depends on this worker's data.
+        unit: `Experiment.unit`, for messages.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class Checkpoints:
         keeps_best: bool = True,
         written: Callable[[Path], None] = lambda path: None,
         hides_best: bool = False,
+        unit: str = "step",
     ):
         self.folder = folder
         self._keep = keep
@@ -122,6 +124,7 @@ class Checkpoints:
         self._keeps_best = keeps_best
         self._written = written
         self._hides_best = hides_best
+        self._unit = unit
 
     def path(self, step: int) -> Path:
         """The folder of the checkpoint of a step."""
@@ -146,7 +149,7 @@ class Checkpoints:
                 self._write(checkpoint, temporary)
         except (OSError, SafetensorError) as error:
             reason = getattr(error, "strerror", None) or " ".join(str(error).split())
-            where = f"of step {checkpoint.step} in {self.folder}"
+            where = f"of {self._unit} {checkpoint.step} in {self.folder}"
             raise UsageError(
                 f"cannot save the checkpoint {where}: {reason}; free space or repair the folder, and resume"
             ) from None
@@ -332,6 +335,7 @@ def check_same_data(
     log: Callable[[str], None],
     history: History | None = None,
     changes: str = "",
+    unit: str = "step",
 ) -> None:
     """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
@@ -339,19 +343,20 @@ def check_same_data(
         step, values: of the checkpoint.
         log: called if the checkpoint is too old to name its data, or if the data has grown.
         history, changes: as in `degan.data.data_set.DataSet`.
+        unit: `Experiment.unit`, for messages.
 
     Raises:
         UsageError: names both.
     """
     digest = values.get("data_digest")
     if digest is None:
-        log(f"the checkpoint of step {step} does not name its data; assuming that the data is unchanged")
+        log(f"the checkpoint of {unit} {step} does not name its data; assuming that the data is unchanged")
     elif digest != found.digest and history is not None and digest in history.digests:
         what = changes or "see the log of the last start"
-        log(f"the data has changed since the checkpoint of step {step}: {what}; earlier test images stay test images")
+        log(f"the data has changed since the checkpoint of {unit} {step}: {what}; earlier test images stay test images")
     elif digest != found.digest:
         raise UsageError(
-            f"the checkpoint of step {step} was trained on other data: "
+            f"the checkpoint of {unit} {step} was trained on other data: "
             f"{values.get('data_summary')} (digest {digest}), and here is {found.summary()} "
             f"(digest {found.digest}){f', with {changes}' if changes else ''}; restore that data, or start a new "
             "run from these weights with init_from: RUN"

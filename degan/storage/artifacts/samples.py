@@ -178,7 +178,7 @@ def has_other_labels(path: Path) -> bool:
 
 
 def write_dataset(path: Path, samples: Samples, card: Callable[[Path], str]) -> None:
-    """One folder a class, `metadata.csv` and `README.md`, in a new or empty folder.
+    """One folder per class, `metadata.csv` and `README.md`, in a new or empty folder.
 
     Args:
         card: returns the text of `README.md`, given the folder with all other files.

@@ -81,6 +81,13 @@ class Saved:
         return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
 
     @property
+    def label(self) -> str:
+        """Its origin in messages: `worker 0 after step 500`, or `paris after round 20`."""
+        is_organisers = isinstance(self.origin, Path) and sites.read(self.origin) is not None
+        owner = "the study" if is_organisers else self.settings.name_of(self.worker)
+        return f"{owner} after {self.settings.unit} {self.step}"
+
+    @property
     def latent(self) -> int:
         """The size of the generator's latents."""
         return models.latent_of(self.network, self.settings.gan.latent)
@@ -271,7 +278,7 @@ class Saved:
         Raises:
             UsageError: names both.
         """
-        network = f"{self.settings.name_of(self.worker)}'s network of {self.settings.unit} {self.step}"
+        network = f"the network of {self.label}"
         is_generator = self.settings.classifier is None
         if is_generator != (settings.classifier is None):
             kind = "generator" if is_generator else "classifier"

@@ -34,7 +34,7 @@ BEST, VALIDATION = "best", "validation"
 INITIAL = "initial"
 # The boards of a site's lone model, and of whether it is ready.
 LONE_MODEL, LONE_STATE = "lone_model", "lone_state"
-# These may change without making an earlier result that of another experiment.
+# Settings that may change without invalidating an earlier result.
 FREE = (
     *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
     *("run.checkpoint_every", "run.keep_checkpoints", "run.snapshot_every"),
