@@ -64,7 +64,7 @@ def _export(words: argparse.Namespace) -> int:
 
     saved = Saved.load(words.run, words.worker, words.model)
     described, difference = export(saved, words.out)
-    told = f"worker {saved.worker} after step {saved.step} in {words.out}"
+    told = f"{saved.label} in {words.out}"
     if described.kind == "model" and difference is not None:
         told += f", with the inputs {', '.join(one.name for one in described.inputs)}"
     print(told if difference is None else f"{told}; its outputs match to within {difference:.1g}")

@@ -72,7 +72,7 @@ class Sampler:
                 return ((saved.generate, some) for some in saved.latents(count, random))
             return ((functools.partial(generated, network), some) for network, some in mixture.passes(count, random))
 
-        origin = f"of worker {saved.worker} after step {saved.step}"
+        origin = f"of worker {saved.worker} after {saved.settings.unit} {saved.step}"
         if mixture is not None:
             origin = f"of a mixture of {len(mixture.networks)}" + ("" if owner is None else f" by cell {owner}")
         return cls(

@@ -241,6 +241,6 @@ class HandOver:
             for name, module in learner.modules.items():
                 learner_state.load_tensors(module, learner_state.below(f"{name}.", model))
         except (UsageError, ValueError) as error:
-            self._log(f"the checkpoint of step {step} cannot be handed over: {error}")
+            self._log(f"the checkpoint of {self._settings.unit} {step} cannot be handed over: {error}")
             return None
         return learner

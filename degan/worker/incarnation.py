@@ -119,6 +119,7 @@ class Incarnation:
             keeps_best=settings.run.keep_best,
             written=injector.saving,
             hides_best=has_noise(settings) or settings.privacy.has_secure_sum,
+            unit=settings.unit,
         )
         # Before anybody is met: the others of a run should not wait for a worker that is refused.
         steps = self._resumable(checkpoints, setup)
@@ -319,5 +320,5 @@ class Incarnation:
         if before != settings.workers:
             dealt = "; the samples are split again" if settings.deals_samples else ""
             log(f"the run had {before} workers, and has {settings.workers} from now on{dealt}")
-        check_same_data(newest.step, newest.values, setup.found, log, setup.history, setup.changes)
+        check_same_data(newest.step, newest.values, setup.found, log, setup.history, setup.changes, settings.unit)
         return steps

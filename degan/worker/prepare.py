@@ -130,7 +130,8 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
             for step in checkpoints.steps()[-1:]:
                 # A worker passes over a damaged checkpoint.
                 with contextlib.suppress(DamagedError):
-                    check_same_data(step, checkpoints.values(step), data.found, log.show, data.history, data.changes)
+                    values = checkpoints.values(step)
+                    check_same_data(step, values, data.found, log.show, data.history, data.changes, settings.unit)
 
 
 def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[DataSet]:

@@ -309,7 +309,8 @@ class Setup:
                 with TURN:
                     seed_libraries(seed, self.generators)
         except (ValueError, KeyError) as error:
-            raise UsageError(f"the checkpoint of step {checkpoint.step} does not fit: {error}") from None
+            which = f"{self.settings.unit} {checkpoint.step}"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
         arrays = {n.removeprefix("mode."): t.numpy() for n, t in checkpoint.optimiser.items() if n.startswith("mode.")}
         return arrays, checkpoint.values["mode"]
 

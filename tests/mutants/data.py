@@ -106,7 +106,7 @@ MUTANTS = (
     Mutant(
         "pictures that were moved before an interrupt stay",
         "degan/storage/artifacts/samples.py",
-        "            _take_back(Path(hidden), path, names())\n",
+        "            _undo_moves(Path(hidden), path, names())\n",
         "",
         "tests/degan/storage/artifacts/test_samples.py::test_an_interrupt_while_pictures_are_moved_takes_all_back",
     ),

@@ -145,9 +145,11 @@ class ScriptSetup(Setup):
                 raise UsageError("it was trained on other frozen parameters; load and freeze the same layers as then")
             learner.load_tensors(checkpoint.model)
         except UsageError as error:
-            raise UsageError(f"the checkpoint of step {checkpoint.step} does not fit: {error}") from None
+            which = f"{self.settings.unit} {checkpoint.step}"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
         if values.get("code", user_code.facts()) != user_code.facts():
-            user_code.warn(f"the script has changed since the checkpoint of step {checkpoint.step}, and continues it")
+            which = f"{self.settings.unit} {checkpoint.step}"
+            user_code.warn(f"the script has changed since the checkpoint of {which}, and continues it")
         learner.load({name: one.numpy() for name, one in below(EXACT, checkpoint.optimiser).items()}, {})
 
         parts: dict[tuple[int, int], dict[str, torch.Tensor]] = defaultdict(dict)
