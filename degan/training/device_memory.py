@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import gc
@@ -77,4 +78,6 @@ def release() -> None:
     if module is not None and getattr(module, "is_initialized", module.is_available)():
         # Learners have reference cycles.
         gc.collect()
-        getattr(module, "empty_cache", torch.accelerator.empty_cache)()
+        # A plug-in may have no caching allocator, and then nothing to release.
+        with contextlib.nullcontext() if hasattr(module, "empty_cache") else contextlib.suppress(RuntimeError):
+            getattr(module, "empty_cache", torch.accelerator.empty_cache)()

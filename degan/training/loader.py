@@ -33,7 +33,7 @@ from degan.data.shard import Shard
 from degan.errors import DataError, UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.training.random_generators import TURN
-from degan.training.transfers import has_streams, to_device
+from degan.training.transfers import pins_memory, to_device
 from degan.utils.die_with_parent import die_with_parent
 from degan.utils.forking import open_anew
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
@@ -213,7 +213,7 @@ class Loader:
                 sampler=shard.batches_from(number),
                 num_workers=self._data.num_workers,
                 collate_fn=lambda batch: batch,
-                pin_memory=has_streams(self._device),
+                pin_memory=pins_memory(self._device),
                 timeout=POLL_S,
                 worker_init_fn=lambda _: _begin_worker(parent),
                 multiprocessing_context=self._forks,

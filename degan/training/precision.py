@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.utils._pytree import tree_map_only
 
 from degan.errors import UsageError
@@ -54,6 +55,11 @@ def dtype_of(optimiser: Optimiser, device: torch.device) -> torch.dtype | None:
 def autocast(device: torch.device, dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
     """torch's autocast without its cache of weights, which goes stale if a loss changes them between two passes."""
     return contextlib.nullcontext() if dtype is None else torch.autocast(device.type, dtype, cache_enabled=False)
+
+
+def grad_scaler(device: torch.device, dtype: torch.dtype | None) -> GradScaler:
+    """The loss scaler for an optimiser of `torch.optim`; disabled unless `dtype` is float16."""
+    return GradScaler(device.type, FIRST_SCALE, enabled=dtype == torch.float16)
 
 
 def as_float32(outputs: Any) -> Any:

@@ -43,7 +43,10 @@ class _OfDevice:
             self._backend.set_rng_state(state, self._device)
 
     def manual_seed(self, seed: int) -> None:
-        if torch.accelerator.device_count() > 1:
+        if not hasattr(self._backend, "manual_seed"):
+            # The only seeding function that torch requires of a plug-in.
+            self._backend.manual_seed_all(seed)
+        elif torch.accelerator.device_count() > 1:
             with torch.accelerator.device_index(self._device.index):
                 self._backend.manual_seed(seed)
         else:

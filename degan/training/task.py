@@ -23,6 +23,7 @@ from degan.errors import UsageError
 from degan.models import endings, lightning
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
+from degan.training.inner_backward import counted_once
 from degan.training.moving import moved
 
 # The names of a first parameter that tell the two forms apart.
@@ -93,7 +94,7 @@ def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, .
             )
         return Task(_nothing, ("c_loss", "accuracy"))
     if given is not None:
-        loss = loss_of(settings, given)
+        loss = counted_once(loss_of(settings, given), given)
         if isinstance(given, nn.Module) and any(one.requires_grad for one in given.parameters()):
             user_code.warn("the parameters of your loss do not learn; make it a layer of the model, and call it there")
         backward = functools.partial(_backward, given, itertools.count())

@@ -25,6 +25,7 @@ from degan.training.accumulation import Batches, Figures, mean_over
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
 from degan.training.flat import Flat
 from degan.training.frozen import Frozen
+from degan.training.inner_backward import ACCUMULATE
 from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
@@ -33,8 +34,6 @@ from degan.training.protocol import Counters, Metrics, Section, Step
 from degan.training.random_generators import seeded
 from degan.training.task import custom_of, on_device, task_of
 from degan.utils.seeds import spawn_seed
-
-ACCUMULATE = "remove the call; to save memory, lower data.batch_size and set optimiser.accumulate"
 
 
 class TaskLearner(GradientLearner):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 
 import numpy as np
@@ -15,11 +16,23 @@ def has_streams(device: torch.device) -> bool:
     return device.type not in ("cpu", "mps")
 
 
+@functools.cache
+def pins_memory(device: torch.device) -> bool:
+    """Whether copies to the device should come from pinned memory, which a plug-in may not have."""
+    if not has_streams(device):
+        return False
+    try:
+        torch.empty(1).pin_memory()
+    except RuntimeError:
+        return False
+    return True
+
+
 def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     """A tensor on the device; the caller may change or drop its own at once, unless that is pinned."""
     if values.device.type != "cpu" or not has_streams(device):
         return values.to(device)
-    return values.pin_memory().to(device, non_blocking=True)
+    return (values.pin_memory() if pins_memory(device) else values).to(device, non_blocking=True)
 
 
 def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:

@@ -211,12 +211,14 @@ def set_flags(is_new, file):
     torch.backends.cudnn.benchmark = True
     torch.backends.cuda.enable_flash_sdp(False)
     torch.use_deterministic_algorithms(True, warn_only=True)
+    torch.utils.deterministic.fill_uninitialized_memory = False
     with backend_flags.handed_on():
         file.write_text(os.environ[backend_flags.VARIABLE])
 
 
 def take_flags(file):
     backend_flags.take_over()
+    assert torch.utils.deterministic.fill_uninitialized_memory is False
     file.write_text(json.dumps(backend_flags.values()))
 
 

@@ -23,7 +23,7 @@ from degan.storage.artifacts.rebuilding import STUDENT
 from degan.worker import doctor
 from degan.worker.setup import Setup
 from tests.golden import cases, runs
-from tests.support import people, pretrained, tasks
+from tests.support import fake_device, people, pretrained, tasks
 from tests.support.devices import REAL, assert_same, counted, on_device
 
 SMALL = "model.hidden=8", "model.latent=4", "model.image_size=8", "run.steps=3", *cases.QUIET
@@ -58,6 +58,67 @@ def test_each_mode_gives_the_weights_of_the_cpu(device, name, tmp_path):
     with counted() as counts:
         assert_same(results_of(settings, tmp_path / "device"), expected)
     assert counts["kernels"] > 500
+
+
+# Of one worker's round: its local steps, its further waits, and the models that it copies to the device and back.
+ROUNDS = {
+    "{name: local}": (1, 0, 0, 0),
+    "{name: partial_exchange, slack: 0, parts: 2}": (1, 1, 0.5, 0.5),
+    "{name: partial_exchange, slack: 0, parts: 2, exchange: gradients}": (1, 1, 0.5, 0.5),
+    "{name: gossip, slack: 0, local_steps: 5}": (5, 1, 1, 1),
+    "{name: gradient_tracking, local_steps: 5}": (5, 2, 2, 2),
+    "{name: federated, local_steps: 5, fraction: 1}": (5, 1, 2, 1),
+    "{name: fedprox, local_steps: 5, fraction: 1}": (5, 2, 4, 2),
+    "{name: scaffold, local_steps: 5, fraction: 1}": (5, 3, 4, 3),
+}
+
+
+def counts_of_a_round(device, folder, *changes):
+    """Of both workers, over all threads: the difference between runs of three rounds and of two."""
+    found = []
+    for steps in (2, 3):
+        short = "peers=2", f"run.steps={steps}", "run.checkpoint_every=0", f"device={device}"
+        with counted() as counts:
+            runs.live(config.load(changes[0], [*changes[1:], *short]), folder / str(steps))
+        found.append(counts)
+    return tuple(found[1][name] - found[0][name] for name in ("wait", "bytes_to_device", "bytes_to_host"))
+
+
+@pytest.mark.parametrize("mode", ROUNDS, ids=lambda mode: mode[7:-1].partition(",")[0])
+@on_device
+def test_a_round_waits_once_in_each_step_and_for_each_vector_that_leaves(device, mode, tmp_path):
+    steps, waits, to_device, to_host = ROUNDS[mode]
+    model_bytes, batch_bytes = 4 * (65 * 8 + 9 * 10), 16 * (64 + 8)
+    found = counts_of_a_round(device, tmp_path, "smoke", *cases.QUIET, *CLASSIFIER, f"mode={mode}")
+
+    assert found[:2] == (2 * (steps + waits), 2 * (steps * batch_bytes + to_device * model_bytes))
+    # The rest is the figures of the steps.
+    assert 0 < found[2] - 2 * to_host * model_bytes <= 2 * steps * 20
+
+
+@pytest.mark.parametrize(
+    ("changes", "most"),
+    [
+        (("smoke-mdgan", "mode.state_every=100", "mode.swap_every=0"), (16, 30_344, 22_600)),
+        (MODES["cellular"], (76, 135_904, 46_752)),
+    ],
+)
+@on_device
+def test_a_round_of_the_modes_with_steps_of_their_own_has_bounded_waits_and_bytes(device, changes, most, tmp_path):
+    found = counts_of_a_round(device, tmp_path, *changes, *SMALL)
+    assert all(0 < count <= limit for count, limit in zip(found, most, strict=True))
+
+
+@on_device
+def test_a_device_with_only_what_torch_requires_of_a_plug_in_trains(device, tmp_path):
+    if not REAL:
+        fake_device.make_minimal()
+    settings = {"peers": 2, "mode": {"name": "partial_exchange", "slack": 0}}
+    settings["data"] = {"batch_size": 8, "num_workers": 1}
+    settings["run"] = {"steps": 2, "evaluate_every": 0}
+    parts = {"model": tasks.model, "loss": tasks.loss, "data": tasks.DATA, "processes": False}
+    done = [degan.train(settings | {"device": str(one)}, **parts, out=tmp_path / str(one)) for one in (device, "cpu")]
+    assert_same(*(run.network().state_dict() for run in done))
 
 
 TASKS = {
@@ -261,7 +322,7 @@ def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
 
     shutil.rmtree(run / "w0" / STUDENT.parent)
     output_of(distill.main, run, "--set", "device=cpu")
-    if not REAL:  # On a GPU the teachers answer in bfloat16.
+    if not REAL:  # The inversion amplifies a real kernel's rounding.
         assert_same(found, load_file(run / "w0" / STUDENT))
 
 

@@ -235,6 +235,47 @@ def retained(model, batch):
     return value
 
 
+def regularised(model, batch):
+    return retained(model, batch) + model[0].weight.square().sum()
+
+
+def retained_after_a_half(model, batch):
+    (tasks.loss(model, [part[:4] for part in batch]) / 2).backward()
+    return retained(model, [part[4:] for part in batch]) / 2
+
+
+def retained_before_a_discarded_pass(model, batch):
+    value = retained(model, [part[4:] for part in batch])
+    model.zero_grad()
+    (tasks.loss(model, [part[:4] for part in batch]) / 2).backward()
+    return value / 2
+
+
+def retained_now_and_then(model, batch):
+    return (retained if batch[1][0] > batch[1][1] else tasks.loss)(model, batch)
+
+
+@pytest.mark.parametrize(
+    ("loss", "same_as", "dtype"),
+    [
+        (retained, tasks.loss, None),
+        (retained, tasks.loss, "float16"),
+        (retained_now_and_then, tasks.loss, None),
+        (regularised, lambda model, batch: tasks.loss(model, batch) + model[0].weight.square().sum(), None),
+        (retained_after_a_half, tasks.loss, None),
+        (retained_before_a_discarded_pass, tasks.loss, None),
+    ],
+)
+def test_a_backward_pass_on_a_value_that_the_loss_returns_counts_once(loss, same_as, dtype):
+    found, expected = (trained(set_up({"mixed_precision": dtype or False}, loss=one), 8) for one in (loss, same_as))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-7)
+
+
+def test_zero_grad_within_the_loss_keeps_the_accumulated_batches():
+    found, expected = (trained(set_up({"accumulate": 2}, loss=one), 3) for one in (looking, tasks.loss))
+    assert torch.equal(found, expected)
+
+
 def scaled(model, batch):
     return torch.amp.GradScaler("cpu").scale(tasks.loss(model, batch))
 
@@ -243,7 +284,6 @@ def scaled(model, batch):
     ("loss", "name", "fix"),
     [
         (spent, False, "optimiser.accumulate"),
-        (retained, False, "optimiser.accumulate"),
         (detached, False, "optimiser.accumulate"),
         (in_halves, "float16", "optimiser.accumulate"),
         (scaled, False, "GradScaler.*optimiser.mixed_precision: float16"),

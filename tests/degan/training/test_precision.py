@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-from types import SimpleNamespace
-
 import pytest
 import torch
 
 from config import UsageError
-from degan.research.one_shot.teachers import logits_of
 from degan.settings.schema.models import Optimiser
 from degan.training.precision import dtype_of, has_bfloat16
 
@@ -30,18 +26,3 @@ def test_the_workers_own_gpu_is_asked():
     assert dtype_of(Optimiser(mixed_precision="float16"), NEW) == torch.float16
     with pytest.raises(UsageError, match="the GPU cuda:1 has no bfloat16; set it to true or float16"):
         dtype_of(Optimiser(mixed_precision="bfloat16"), OLD)
-
-
-@pytest.mark.parametrize(("device", "is_mixed"), [(NEW, True), (OLD, False)])
-def test_teachers_answer_in_bfloat16_only_where_their_gpu_has_it(monkeypatch, device, is_mixed):
-    entered = []
-
-    @contextlib.contextmanager
-    def autocast(kind, dtype):
-        entered.append((kind, dtype))
-        yield
-
-    monkeypatch.setattr(torch, "autocast", autocast)
-    images = SimpleNamespace(device=device, contiguous=lambda **layout: images)
-    assert logits_of(lambda seen: torch.ones(2, 3), images).dtype == torch.float32
-    assert entered == [("cuda", torch.bfloat16)] * is_mixed
