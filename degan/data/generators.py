@@ -44,5 +44,7 @@ def reachable(root: object) -> list[Any]:
             if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
                 far.append(vars(one))
         else:
-            near += [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
+            referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
+            # The stack yields them from first to last; the collector lists a sequence backwards.
+            near += referents if issubclass(type(one), list | tuple) else referents[::-1]
     return found

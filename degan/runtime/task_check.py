@@ -36,7 +36,7 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
     bring_back = learner.put_aside()
     try:
         if learner.custom.loss is not None:
-            with learner.passes.on_trial(), loss_trial.watched(learner):
+            with learner.passes.on_trial(), loss_trial.watched():
                 _check_loss(learner, shard.rewound())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()

@@ -24,6 +24,7 @@ ATTRIBUTES = (
     *(f"{name}.fp32_precision" for name in ("mkldnn", "mkldnn.conv", "mkldnn.rnn", "mkldnn.matmul")),
 )
 ATTENTION = "flash", "mem_efficient", "math", "cudnn"
+FILL = "fill_uninitialized_memory"
 
 
 class _Flag(NamedTuple):
@@ -33,6 +34,7 @@ class _Flag(NamedTuple):
 
 def _flags() -> dict[str, _Flag]:
     import torch
+    import torch.utils.deterministic
 
     cuda, mha = torch.backends.cuda, torch.backends.mha
     found = {
@@ -40,6 +42,8 @@ def _flags() -> dict[str, _Flag]:
         "deterministic": _Flag(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
         "anomaly": _Flag(torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
         "mha.fastpath": _Flag(mha.get_fastpath_enabled, mha.set_fastpath_enabled),
+        "math_sdp.reduction": _Flag(cuda.fp16_bf16_reduction_math_sdp_allowed, cuda.allow_fp16_bf16_reduction_math_sdp),
+        FILL: _Flag(*(functools.partial(access, torch.utils.deterministic, FILL) for access in (getattr, setattr))),
     }
     for name in ATTENTION:
         found[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))

@@ -35,8 +35,12 @@ from peers.errors import PeersError
 GRID_COLUMNS = 8
 
 
-def write_files(setup: Setup, run: Path, is_first: bool) -> None:
-    """Write the files of a worker, and those of the run folder `run` that it is the first for or that are missing."""
+def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False) -> None:
+    """Write the files of a worker, and those of the run folder `run` that it is the first for or that are missing.
+
+    Args:
+        is_start: the worker is at step 0.
+    """
     settings, home = setup.settings, run / f"w{setup.worker}"
     if setup.origin.settings is None:
         write_whole(run / FILE, degan.settings.dump(settings))
@@ -49,11 +53,24 @@ def write_files(setup: Setup, run: Path, is_first: bool) -> None:
 
     if is_first or not (run / SHARDS).exists():
         write_whole(run / SHARDS, shards_json(setup))
-    if setup.sample_reals is not None and not (run / REALS).exists():
+    _write_reals(setup, run / REALS, is_start)
+
+
+def _write_reals(setup: Setup, path: Path, is_start: bool) -> None:
+    """Write the grid of real samples if it is missing.
+
+    Reading a custom dataset may advance the worker's random streams, and the weights must not depend on which worker
+    finds the file missing. So at step 0 every worker reads the samples, and later the streams are restored.
+    """
+    if setup.sample_reals is None or path.exists() and not (is_start and setup.settings.data.name == "own"):
+        return
+    with contextlib.nullcontext() if is_start else setup.learner.observed(setup.origin.is_thread):
         if has_class_rows(setup):
-            save_png(run / REALS, _reals_by_class(setup))
+            sheet = _reals_by_class(setup)
         else:
-            save_png(run / REALS, grid(setup.sample_reals(GRID_COLUMNS**2), GRID_COLUMNS))
+            sheet = grid(setup.sample_reals(GRID_COLUMNS**2), GRID_COLUMNS)
+    if not path.exists():
+        save_png(path, sheet)
 
 
 def has_class_rows(setup: Setup) -> bool:

@@ -83,7 +83,7 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
         batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
 
     began_s = time.perf_counter()
-    with learner.passes.on_trial(), loss_trial.watched(learner):
+    with learner.passes.on_trial(), loss_trial.watched():
         gradient, _ = learner.gradients(whole, batch)
     if not learner.has_skipped:
         learner.apply(whole, gradient)

@@ -227,7 +227,7 @@ class Loop:
         self._best.begin(step)
 
         # Not earlier: a refused attempt must not leave its settings to the next one.
-        describe.write_files(self._setup, self._run_folder, self._mode.is_first())
+        describe.write_files(self._setup, self._run_folder, self._mode.is_first(), is_start=step == 0)
         if self._setup.privacy is not None:
             has_joined = step not in (self._resume_from or [0])
             describe.write_privacy(self._setup.privacy, self._run_folder, step, has_joined, self._log)

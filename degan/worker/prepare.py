@@ -96,8 +96,7 @@ def prepare(
                 apart(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
             apart(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source)))
-    generators = inherited.generators() if code else ()
-    return settings, [data._replace(generators=generators) for data in sites]
+    return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
 
 
 def dry_run(file: str, code: str | None, run: Path | None) -> None:

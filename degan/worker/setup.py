@@ -36,6 +36,7 @@ from degan.models.custom import check_range
 from degan.runtime import dispatch
 from degan.runtime.mode import Arrays
 from degan.runtime.task_check import check_task
+from degan.settings.code_option import NAMES
 from degan.settings.schema.data import Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, OwnModel
@@ -88,7 +89,7 @@ def read(settings: Experiment) -> DataSet:
     found = whole.record(settings.data.name)
     source = whole.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_own_code = _has_own_networks(settings) or settings.data.name == "own"
-    generators = inherited.generators() if has_own_code else ()
+    generators = inherited.generators(source, whole, *map(user_code.optional, NAMES)) if has_own_code else ()
     valid = None if whole.valid is None else whole.valid.resized(settings.image_size)
     return DataSet(found, source, generators, whole.history, whole.changes, valid)
 

@@ -20,6 +20,7 @@ from degan.research.one_shot.bundle import Bundle
 from degan.research.one_shot.losses import disagreement, variation
 from degan.research.one_shot.teachers import Teacher, logits_of
 from degan.settings.schema.modes.one_shot import Cycle, Inversion, OneShot
+from degan.training.precision import grad_scaler
 from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import spawn_seed
 
@@ -94,6 +95,7 @@ class Inverter:
         assert isinstance(mode.by, Inversion), "generators have a maker of their own"
         self._by, self._recipe, self._who = mode.by, mode.by.recipe, mode.teachers
         self._teachers, self._scale = list(teachers), scale
+        self._dtype = teachers[0].dtype
         self._shape, self._seed, self._size = shape, seed, mode.student.batch
         self._counts = torch.stack([teacher.counts for teacher in self._teachers]).sum(dim=0)
         self._known = self._counts.nonzero().flatten()
@@ -151,6 +153,8 @@ class Inverter:
         """
         variables, is_picture = start.clone().requires_grad_(True), start.dim() == 4
         optimiser = torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS)
+        # A new scale for each batch, which must depend on its number alone.
+        scaler = grad_scaler(start.device, self._dtype)
         if self.moments is not None and is_picture:
             first, second, steps = self.moments
             optimiser.state[variables] = {
@@ -164,12 +168,13 @@ class Inverter:
             optimiser.zero_grad()
             moved = torch.roll(decode(variables), shift, dims=(2, 3))
             loss = self._loss(task, moved)
-            loss.backward()
+            scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
             found = float(loss.detach())
             if self._by.keep == "last" or found < lowest:
                 best, lowest = moved.detach() if is_picture else variables.detach().clone(), found
-            optimiser.step()
-        if not self._by.adam_reset and is_picture and updates:
+            scaler.step(optimiser)
+            scaler.update()
+        if not self._by.adam_reset and is_picture and updates and optimiser.state[variables]:
             state = optimiser.state[variables]
             self.moments = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
         return best, lowest
@@ -178,10 +183,10 @@ class Inverter:
         """The loss of normalised pictures: the mean over the teachers that judge, and the terms of the pictures."""
         recipe, images, heads = self._recipe, self._scale.image(values), task.heads
         total: torch.Tensor = recipe.tv * variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
-        answers = logits_of(task.student, images)[:, heads] if self._by.compete else None
+        answers = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
         critics = self._critics(task)
         for teacher in critics:
-            logits = logits_of(teacher.network, images)[:, heads]
+            logits = logits_of(teacher.network, images, self._dtype)[:, heads]
             found = self._entropy(teacher, logits, task)
             if recipe.bn:
                 found = found + recipe.bn * teacher.statistics.take()

@@ -37,6 +37,7 @@ from degan.research.one_shot.teachers import Ensemble, Teacher
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
+from degan.training import device_memory
 from degan.training.protocol import Learner
 from degan.utils.atomic import write_whole
 
@@ -140,6 +141,7 @@ class Stages:
         if strange:
             raise UsageError(f"mode.student.class_weights: no worker has class {strange[0]}; give it the weight 1")
 
+    @device_memory.explained("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
     def run(self, stage: str | None = None) -> bool:
         """Run one stage, or all; returns whether they have come to their end."""
         if stage in (None, "synthesise") and not self._synthesise(self._rules.first_batches):

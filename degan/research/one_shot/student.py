@@ -29,7 +29,9 @@ from degan.research.one_shot.teachers import Ensemble, logits_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.rebuilding import STUDENT
+from degan.training.precision import dtype_of, grad_scaler
 from degan.training.random_generators import seeded
+from degan.training.transfers import to_device
 from degan.utils.atomic import write_whole
 from degan.utils.seeds import spawn_seed
 
@@ -73,6 +75,8 @@ class Student:
         self._optimiser = torch.optim.SGD(
             self.network.parameters(), lr=rules.lr, momentum=rules.momentum, weight_decay=rules.weight_decay
         )
+        self._dtype = dtype_of(settings.optimiser, device)
+        self._scaler = grad_scaler(device, self._dtype)
         self.epoch, self.lines = 0, list[dict[str, Any]]()
         self.folder.mkdir(parents=True, exist_ok=True)
         if (self.folder / LAST).exists():
@@ -88,15 +92,21 @@ class Student:
         for group in self._optimiser.param_groups:
             group["lr"] = rate
         numbers, own = _parts(pool, self._own, is_held_out=False)
+        accumulate = self._settings.optimiser.accumulate
         losses = 0.0
         for _ in range(rules.epoch_steps):
-            chosen = random.integers(len(numbers) + len(own), size=rules.batch)
-            images, labels, answers = self._batch(pool, ensemble, numbers, own, chosen)
             self._optimiser.zero_grad()
-            loss = self._loss(logits_of(self.network, self._augmented(images, random)), labels, answers)
-            loss.backward()
-            self._optimiser.step()
-            losses += float(loss.detach()) / rules.epoch_steps
+            total = torch.zeros((), device=self._device)
+            for _ in range(accumulate):
+                chosen = random.integers(len(numbers) + len(own), size=rules.batch)
+                images, labels, answers = self._batch(pool, ensemble, numbers, own, chosen)
+                logits = logits_of(self.network, self._augmented(images, random), self._dtype)
+                loss = self._loss(logits, labels, answers) / accumulate
+                self._scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+                total += loss.detach()
+            self._scaler.step(self._optimiser)
+            self._scaler.update()
+            losses += float(total) / rules.epoch_steps
         if not math.isfinite(losses):
             raise UsageError("the student has diverged; lower mode.student.lr, and delete its folder to start again")
         self.epoch += 1
@@ -119,14 +129,14 @@ class Student:
         """Pictures, labels, and what the teachers say of them where the student learns from that."""
         made = numbers[chosen[chosen < len(numbers)]]
         images, labels = pool.take(made)
-        answers = pool.answers(made).to(self._device) if self._rules.labels == "soft" else None
-        images, labels = images.to(self._device), labels.to(self._device)
+        answers = to_device(pool.answers(made), self._device) if self._rules.labels == "soft" else None
+        images, labels = to_device(images, self._device), to_device(labels, self._device)
         real = own[chosen[chosen >= len(numbers)] - len(numbers)]
         if len(real):
             assert self._own is not None, "there are own images only then"
             batch = self._own.take(real)
-            samples = batch.samples.to(self._device)
-            images, labels = torch.cat([images, samples]), torch.cat([labels, batch.labels.to(self._device)])
+            samples = to_device(batch.samples, self._device)
+            images, labels = torch.cat([images, samples]), torch.cat([labels, to_device(batch.labels, self._device)])
             if answers is not None:
                 answers = torch.cat([answers, ensemble.logits(samples)])
         return images, labels, answers
@@ -153,7 +163,8 @@ class Student:
         if kind == "crop_and_flip":
             is_mirrored = torch.from_numpy(random.random((count, 1)) < 0.5)
             columns = torch.where(is_mirrored, columns.flip(1), columns)
-        every = torch.arange(count)[:, None, None]
+        rows, columns = to_device(rows, self._device), to_device(columns, self._device)
+        every = torch.arange(count, device=self._device)[:, None, None]
         return padded.permute(0, 2, 3, 1)[every, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
 
     @torch.no_grad()
@@ -182,13 +193,18 @@ class Student:
             tensors[f"momentum.{number}"] = self._optimiser.state[parameter].get(
                 "momentum_buffer", torch.zeros_like(parameter)
             )
-        write_whole(path, lambda temporary: save_file(tensors, temporary, {"lines": json.dumps(self.lines)}))
+        metadata = {"lines": json.dumps(self.lines)}
+        if self._scaler.is_enabled():
+            metadata["scaler"] = json.dumps(self._scaler.state_dict())
+        write_whole(path, lambda temporary: save_file(tensors, temporary, metadata))
 
     def _load(self, path: Path) -> None:
         try:
             with safe_open(path, "pt") as file:
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no mapping)
                 self.lines = json.loads(file.metadata()["lines"])
+                if "scaler" in file.metadata():
+                    self._scaler.load_state_dict(json.loads(file.metadata()["scaler"]))
             wanted = {name: tensors[f"network.{name}"] for name in self.network.state_dict()}
             self.network.load_state_dict(wanted)
             for number, parameter in enumerate(self.network.parameters()):

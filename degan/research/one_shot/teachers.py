@@ -17,21 +17,20 @@ from degan.settings.schema.models import Dcgan, Mlp
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.training.flat import Flat
 from degan.training.names import AVERAGE, BUFFERS
-from degan.training.precision import has_bfloat16
+from degan.training.precision import autocast, dtype_of
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 
 NETWORK = "classifier"
 
 
-def logits_of(network: nn.Module, images: torch.Tensor) -> torch.Tensor:
-    """A network's logits, float32 (batch, classes). A GPU with bfloat16 takes half the bytes, and channels last."""
-    if images.device.type != "cuda" or not has_bfloat16(images.device):
+def logits_of(network: nn.Module, images: torch.Tensor, dtype: torch.dtype | None) -> torch.Tensor:
+    """A network's logits, float32 (batch, classes), under autocast to `dtype` unless that is None."""
+    if dtype is not None and images.is_cuda:
+        images = images.contiguous(memory_format=torch.channels_last)
+    with autocast(images.device, dtype):
         logits: torch.Tensor = network(images)
-        return logits
-    with torch.autocast("cuda", torch.bfloat16):
-        rounded: torch.Tensor = network(images.contiguous(memory_format=torch.channels_last))
-    return rounded.float()
+    return logits.float()
 
 
 class Teacher:
@@ -42,12 +41,14 @@ class Teacher:
         classes: int64, the classes that it knows, ascending.
         statistics: what its BatchNorm layers have kept.
         generator: its worker's small GAN; None where there is none.
+        dtype: of autocast during the inversion; None without mixed precision.
     """
 
     def __init__(self, settings: Experiment, bundle: Bundle, sample_shape: tuple[int, ...], device: torch.device):
         self.worker, self.counts = bundle.worker, torch.tensor(bundle.counts, dtype=torch.float32, device=device)
         self.classes = self.counts.nonzero().flatten()
         self.accuracy = bundle.accuracy
+        self.dtype = dtype_of(settings.optimiser, device)
         # As the teacher was built. Its weights are overwritten; what it does not train is not in the bundle.
         with seeded(spawn_seed(settings.seed, "weights")):
             network = classifiers.build(settings.classifying, sample_shape, len(bundle.counts))

@@ -12,9 +12,15 @@ from typing import Any
 
 import numpy as np
 
+from degan.data.generators import reachable
 
-def generators() -> list[Any]:
-    """All random generators in this process but torch's global ones, such as `np.random.default_rng()` in a dataset."""
+
+def generators(*roots: object) -> list[Any]:
+    """All random generators in this process but torch's global ones, such as `np.random.default_rng()` in a dataset.
+
+    A generator's seed depends on its index, and the garbage collector's order changes from run to run. So those that
+    `roots` refer to come first, in the order of the references.
+    """
     import torch
 
     kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
@@ -22,9 +28,10 @@ def generators() -> list[Any]:
     # `starmap` runs both calls without a switch of threads. Another thread fails with a SystemError if it finishes a
     # tuple while the list of all objects refers to that.
     (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
-    held = {id(one): one for one in referents if issubclass(type(one), kinds)}
+    held = {id(one): one for one in (*reachable(roots), *referents) if issubclass(type(one), kinds)}
     kind = torch.accelerator.current_accelerator()
-    of_devices = getattr(torch.get_device_module(kind), "default_generators", ()) if kind else ()
+    module = torch.get_device_module(kind) if kind else None
+    of_devices = reachable(getattr(module, "default_generators", module))
     # Checkpoints have the states of these.
     own = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *of_devices)}
     return [one for key, one in held.items() if key not in own]
