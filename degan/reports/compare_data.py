@@ -15,9 +15,11 @@ from statistics import median
 from typing import Any
 
 from degan.errors import UsageError
+from degan.reports import cross_validation
 from degan.storage.runs import facts
 from degan.storage.runs.facts import Point
 from degan.storage.runs.folder import Run, check_is_one, read_run
+from degan.storage.runs.folds import CrossValidation
 
 REPEATS = ("name", "seed")
 # The datasets whose name does not identify their content.
@@ -168,6 +170,20 @@ def groups(entries: Sequence[ComparedRun]) -> list[Group]:
         by_settings.setdefault(key, []).append(entry)
     named = _descriptions([repeats[0] for repeats in by_settings.values()])
     return [Group(name, repeats) for name, repeats in zip(named, by_settings.values(), strict=True)]
+
+
+def cross_validations(entries: Sequence[ComparedRun]) -> list[tuple[list[str], CrossValidation]]:
+    """The labels and the combined result of the runs of each grid over `data.fold`."""
+    results = []
+    # Paths are private settings, so the folds of different datasets can have equal settings otherwise.
+    by_root: dict[str, list[ComparedRun]] = {}
+    for entry in entries:
+        by_root.setdefault(str(entry.run.experiment and entry.run.experiment.data.root), []).append(entry)
+    for alike in by_root.values():
+        for group in cross_validation.grouped([entry.run for entry in alike]):
+            members = [alike[index] for index in group]
+            results.append(([one.label for one in members], cross_validation.combined([one.run for one in members])))
+    return results
 
 
 def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from degan.reports import compare_data, svg, text
+from degan.reports import compare_data, cross_validation, svg, text
 from degan.reports.blocks import Block, CaptionedImage, Cell, Figure, Grid, Heading, Legend, Row, Table
 from degan.reports.compare_attacks import attacked, attacks_figure, attacks_table
 from degan.reports.compare_data import ComparedRun, Group, by_data
@@ -19,6 +19,7 @@ from degan.reports.compare_tables import groups_table, has_repeats, runs_table, 
 from degan.reports.figures import is_wide
 from degan.reports.page import page_of, write_page
 from degan.reports.sections.samples import has_private_reals
+from degan.reports.study.page import stacked
 from degan.reports.text import count, finite, many, octets, or_dash, pretty, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import Point
@@ -60,6 +61,8 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
         for entry in entries
         if entry.run.absent
     ]
+    for names, result in compare_data.cross_validations(entries):
+        blocks.append(stacked(cross_validation.table(result), f"Cross-validation of {'; '.join(names)}"))
     if len(sets) > 1:
         blocks.append("These runs use different data, so their metrics are not comparable.")
 

@@ -7,8 +7,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 
+from degan.reports import cross_validation
 from degan.reports.compare_attacks import attacked, attacks_table
-from degan.reports.compare_data import ComparedRun, Group, by_data, differences
+from degan.reports.compare_data import ComparedRun, Group, by_data, cross_validations, differences
 from degan.reports.text import DASH, count, finite, many, octets, or_dash, seconds, short, word
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import Point
@@ -189,7 +190,11 @@ def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     tables = [groups_table(groups), runs_table(entries)]
     if found := attacked(groups):
         tables.append(attacks_table(found))
-    return "\n\n".join(_markdown(*table) for table in tables)
+    folds = [
+        f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
+        for names, result in cross_validations(entries)
+    ]
+    return "\n\n".join([*(_markdown(*table) for table in tables), *folds])
 
 
 def _markdown(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -205,12 +210,14 @@ def _plain(cell: str) -> str:
 
 def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     """The whole comparison with its curves; null means an unknown value, or one that is not finite."""
-    comparison = {
+    comparison: dict[str, object] = {
         "runs": [_run(entry) for entry in entries],
         "groups": [_group(group) for group in groups],
         "attacks": [_finite(asdict(row)) for row in attacked(groups)],
         "settings": differences(entries),
     }
+    if folds := cross_validations(entries):
+        comparison["cross_validations"] = [{"runs": names, **cross_validation.as_plain(one)} for names, one in folds]
     return json.dumps(comparison, indent=1, default=str)
 
 

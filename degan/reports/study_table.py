@@ -61,7 +61,7 @@ class StudyTable:
     def latex(self) -> str:
         def escaped(cell: str) -> str:
             plain = "".join(_LATEX.get(char, char) for char in printable(cell))
-            return re.sub(r"(?<![\w-])-(?=\d)", "$-$", plain)
+            return re.sub(r"(?<![\w-])-(?=\d)", "$-$", plain).replace("±", r"$\pm$").replace("…", r"\dots{}")
 
         head, *rows = (" & ".join(map(escaped, row)) + r" \\" for row in (self.head, *self.texts()))
         return "\n".join(
@@ -82,10 +82,10 @@ class StudyTable:
         cells = [[row[title] for title in self.head if title in row] for row in self.rows]
         return as_csv([{name: value for cell in row for name, value in cell.plain.items()} for row in cells])
 
-    def write(self, folder: Path) -> None:
-        """Write `FILES`. Raises OSError."""
+    def write(self, folder: Path, stem: str = "table") -> None:
+        """Write the formats of `FILES`. Raises OSError."""
         for name, content in zip(FILES, (self.markdown(), self.latex(), self.csv()), strict=True):
-            write_whole(folder / name, content)
+            write_whole(folder / (stem + Path(name).suffix), content)
 
 
 def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
@@ -109,10 +109,15 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     unit = settings.unit
 
     sends_report = settings.security.study is None or outgoing.is_sent(settings, "report")
+    trains = {one.name: not (settings.run.evaluate_only or settings.is_test_site(one.worker)) for one in study.sites}
 
     rows = []
     for site in study.sites:
         row = _of_site(site, unit, last, sends_report)
+        if not trains[site.name]:
+            role = "outside test" if settings.is_test_site(site.worker) else "test only"
+            row[f"{unit}s"] = TableCell(role, {"role": role})
+            row.pop(f"last {unit}", None)
         row |= _of_metrics(records, names, site) if site in counted else {}
         verdict = verdicts.get(site.name)
         row |= _compared(verdict.overall) if verdict and verdict.overall else {}
@@ -131,7 +136,11 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
     if all(site.state == "finished" for site in study.sites) and sends_report and len(head) > 2:
         head.remove("state")
-    awaited = [site.name for site in study.sites if site.state == "finished" and site.name not in verdicts]
+    awaited = [
+        site.name
+        for site in study.sites
+        if site.state == "finished" and trains[site.name] and site.name not in verdicts
+    ]
     protection = protected_by(settings)
     notes = [
         f"The sites of the study {settings.name}.",

@@ -119,6 +119,11 @@ def percent(value: float) -> str:
     return f"{value:.0%}"
 
 
+def precise_percent(value: float) -> str:
+    """A fraction as a percentage with only the decimals it needs, for ticks: 80%, 82.5%."""
+    return f"{100 * value:.4g}%"
+
+
 def whole_or_short(value: float) -> str:
     """A step: 1,500; a value between two steps with three significant digits."""
     return count(value) if value == int(value) else short(value)

@@ -14,6 +14,7 @@ values, thus resumes with the missing runs. A failed run does not stop the other
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -26,6 +27,7 @@ from typing import Any, NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
+from degan.reports import compare_data, cross_validation
 from degan.reports.text import duration, octets, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
@@ -263,6 +265,8 @@ def _conclude(sweep: Sweep, log: Log) -> int:
     done = [cell for cell in sweep.cells if cell.name in finished]
     if done:
         log.log(table(sweep, done))
+    if len(done) > 1 and any(setting.startswith("data.fold=") for setting in done[0].settings):
+        _log_cross_validations([sweep.folder(cell) for cell in done], log)
     whys = {line.get("run"): line.get("why") for line in sweep.journal()}
     for cell in sweep.cells:
         if cell.name not in finished:
@@ -274,6 +278,13 @@ def _conclude(sweep: Sweep, log: Log) -> int:
     elif line := next_command.after_finish(sweep.folder(done[0]), sweep.base, sweep.code):
         log.log(line)
     return 0 if len(done) == len(sweep.cells) else 1
+
+
+def _log_cross_validations(folders: Sequence[Path], log: Log) -> None:
+    # The user may have removed the folder of a finished run.
+    with contextlib.suppress(UsageError):
+        for names, result in compare_data.cross_validations(compare_data.read(folders)):
+            log.log(f"cross-validation of {'; '.join(names)}:\n{cross_validation.table(result).markdown().rstrip()}")
 
 
 def table(sweep: Sweep, done: Sequence[Cell]) -> str:

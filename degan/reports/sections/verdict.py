@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import PurePath
 
+from degan.reports import across_sites as across
 from degan.reports import model_advice, verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.text import DASH, count, percent
 from degan.reports.verdict_text import TONES, Verdicts
+from degan.storage.runs import model_tests, provenance
 from degan.storage.runs.folder import Run
 from degan.storage.runs.verdict import Comparison
 
@@ -67,7 +69,19 @@ def summary(run: Run) -> list[Block]:
 
 
 def across_sites(run: Run) -> list[Block]:
-    """Each site's lone model and the joint one, on the test data of every site."""
+    """The results of the workers that only test, and each site's lone model on the test data of every site."""
+    settings = run.experiment
+    if settings is None or run.study is not None:
+        return []
+    seats = provenance.seats_of(settings)
+    tests = {seat: own for worker, seat in enumerate(seats) if (own := model_tests.read(run.folder / f"w{worker}"))}
+    testers = seats if settings.run.evaluate_only else [seats[worker] for worker in settings.test_workers]
+    matrix = across.matrix(tests)
+    return [across.outside({seat: tests.get(seat, []) for seat in testers}), *([matrix] if matrix else _at_sites(run))]
+
+
+def _at_sites(run: Run) -> list[Block]:
+    """The matrix that the verdicts have, if all sites are on one machine."""
     judged = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
     first = next((verdict.overall for verdict in run.verdicts.values() if verdict.overall), None)
     roots = run.experiment.data.site_roots if run.experiment else ()

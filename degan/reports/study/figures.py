@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 
 from markupsafe import Markup
 
-from degan.reports import svg, text, verdict_text
-from degan.reports.blocks import Cell, Figure, Row, Table
+from degan.reports import across_sites, svg, text, verdict_text
+from degan.reports.blocks import Block, Cell, Figure, Row, Table
 from degan.reports.figures import is_wide
 from degan.reports.study import charts
-from degan.reports.study.results import Results
+from degan.reports.study.results import Results, joined
 from degan.reports.study_table import printable
 from degan.storage.runs import metrics
 from degan.storage.runs.site_details import ClassResult
@@ -23,7 +23,7 @@ from degan.storage.runs.verdict import FEW_SAMPLES, Comparison
 def gains(results: Results) -> Figure | Table:
     """The forest plot of the verdicts."""
     title = "Gain from training together"
-    missing = results.why_missing("verdict", "run.share_verdict", lambda site: site.name in results.verdicts)
+    missing = results.why_missing(lambda site: site.name in results.verdicts, "verdict", results.trainers)
     notes = [f"No verdict for {name}: {one.why_not}." for name, one in results.verdicts.items() if one.why_not]
     comparisons = list(_comparisons(results))
     if not comparisons:
@@ -74,7 +74,7 @@ def _comparisons(results: Results) -> Iterator[tuple[str, Comparison]]:
 def curves(results: Results) -> list[Figure | Table]:
     """One chart for each metric, with a curve for each site. The metric that ranks models comes first."""
     unit = results.settings.unit
-    missing = results.why_missing("curves", "run.share_curves", lambda site: site.history)
+    missing = results.why_missing(lambda site: site.history, "curves", results.trainers)
     histories = [(site, site.history) for site in results.counted if site.history]
     names = metrics.shown({name for _, history in histories for name in history.curves})
     names.sort(key=lambda name: name != metrics.deciding(names))
@@ -94,7 +94,7 @@ def curves(results: Results) -> list[Figure | Table]:
             series,
             x_label=unit,
             x_text=text.count,
-            y_text=_percent if is_share else text.short,
+            y_text=text.precise_percent if is_share else text.short,
             describe=f"{title} of each site by {unit}",
             log=is_log,
             has_whole_x=True,
@@ -112,10 +112,10 @@ def attendance(results: Results) -> Figure | Table:
     title = "Attendance"
     unit = results.settings.unit
     last = results.last_step
-    missing = results.why_missing("curves", "run.share_curves", lambda site: site.history)
+    missing = results.why_missing(lambda site: site.history, "curves", results.trainers)
     rows = []
     for site in results.counted:
-        if (history := site.history) is not None:
+        if results.trains(site) and (history := site.history) is not None:
             trained = sum(end - start + 1 for start, end in history.took_part)
             summary = f"{trained:,} of {text.many(last, unit)}"
             rows.append(charts.Presence(site.name, summary, site.worker, history.took_part, history.step))
@@ -126,17 +126,13 @@ def attendance(results: Results) -> Figure | Table:
     return Figure(title, charts.attendance(rows, last, unit), aside=_sentences(legend, missing))
 
 
-def _percent(share: float) -> str:
-    return f"{100 * share:.4g}%"
-
-
 # --- classes --------------------------------------------------------------------------------------------
 
 
 def by_class(results: Results) -> Table:
     """A row for each class, and a column for each site."""
     unit = results.settings.unit
-    missing = results.why_missing("class_metrics", "run.share_classes", lambda site: site.by_class)
+    missing = results.why_missing(lambda site: site.by_class, "class_metrics")
     shared = [(site, site.by_class) for site in results.counted if site.by_class]
     if not shared:
         needs = "They need a model with classes, and an evaluation." * results.settings.run.share_classes
@@ -169,6 +165,24 @@ def by_class(results: Results) -> Table:
     words = {record.metric for _, record in shared}
     title = f"{printable(words.pop()).capitalize()} by class" if len(words) == 1 else "Results by class"
     return Table(head, rows, title, _sentences(*notes), "matrix by-class stacked")
+
+
+def across(results: Results) -> list[Block]:
+    """The results of the seats that only test, and the matrix of lone models, if the experiment has these."""
+    run = results.settings.run
+    blocks: list[Block] = []
+    if testers := [site for site in results.study.sites if not results.trains(site)]:
+        missing = results.why_missing(lambda site: site.name in results.tests, sites=testers)
+        tests = {site.name: results.tests.get(site.name, []) for site in testers}
+        blocks.append(across_sites.outside(tests, missing) or _note("Tests without training", missing))
+    if run.cross_test:
+        missing = results.why_missing(lambda site: site.name in results.tests)
+        owners = {test.owner for own in results.tests.values() for test in own if test.owner}
+        tested = {test.owner for site, own in results.tests.items() for test in own if test.owner != site}
+        if kept := sorted(owners - tested):
+            missing += f" No other site has tested the lone model of {joined(kept)}."
+        blocks.append(across_sites.matrix(results.tests, missing.strip()) or _note("Across sites", missing))
+    return blocks
 
 
 def _has_alone(classes: Sequence[ClassResult]) -> bool:

@@ -30,6 +30,8 @@ SUMMARIES = {
     ),
     **dict.fromkeys(("losses", "metrics", "report", "validation"), "losses and aggregate metrics with case counts"),
     "samples": "its number of training samples",
+    "tests": "the metrics of the models that it tested, with case counts",
+    "lone_model": "the model that it trained alone",
     "verdict": "its comparison with training alone",
     "curves": "its metrics over time, attendance and software versions",
     "class_metrics": "its accuracy and test count by class",
@@ -56,7 +58,9 @@ def _participants(results: Results) -> Iterator[str]:
 
     if finished and (others := [f"{site.name} ({site.state})" for site in sites if site not in finished]):
         yield f"There is no final result from {joined(others)}."
-    if idle := [site.name for site in finished if site.report and not site.report.took_part]:
+    if results.test_sites and not results.settings.run.evaluate_only:
+        yield f"The data of {joined(results.test_sites)} was used only to test."
+    if idle := [site.name for site in finished if results.trains(site) and site.report and not site.report.took_part]:
         yield f"The final model was received without any training by {joined(idle)}."
     trained = [(site.name, site.report) for site in results.counted if site.report and site.report.took_part]
     if sizes := [f"{report.samples:,} at {name}" for name, report in trained if report.samples is not None]:
@@ -66,6 +70,13 @@ def _participants(results: Results) -> Iterator[str]:
 def _training(results: Results) -> Iterator[str]:
     settings = results.settings
     last = results.last_step
+    if settings.run.evaluate_only:
+        yield f"{_model(settings)} with given weights was tested, without training."
+        if results.test_sites:
+            yield f"The organiser declared that it had never seen the data of {joined(results.test_sites)}."
+        yield from _inputs(results)
+        return
+
     mode = settings.mode
     always = ("fraction", "weighting", "reduce") if type(mode) is Federated and not settings.has_epsilon else ()
     if isinstance(mode, Federated) and always:
@@ -91,10 +102,14 @@ def _training(results: Results) -> Iterator[str]:
         )
     if settings.keep_local:
         yield f"Tensors that match {joined(settings.keep_local)} stayed at each site."
+    yield from _inputs(results)
+
+
+def _inputs(results: Results) -> Iterator[str]:
     if digests := results.study.digests:
         files = joined([f"{name} (SHA-256 {digest[:12]})" for name, digest in digests.items()])
-        has_code = any(name.endswith(".py") for name in digests) and not settings.is_script
-        yield f"All sites used {files}{'; custom code takes precedence over the settings' * has_code}."
+        has_code = any(name.endswith(".py") for name in digests) and not results.settings.is_script
+        yield f"The sites used {files}{'; custom code takes precedence over the settings' * has_code}."
 
 
 def _model(settings: Experiment) -> str:
@@ -141,6 +156,10 @@ def _evaluation(results: Results) -> Iterator[str]:
         yield f"The sites divided one dataset ({settings.data.name}, split {_plain(settings.data.split)})."
     elif verdicts or results.run.measures:
         yield "Each site evaluated on its own test data."
+    if settings.data.folds:
+        yield f"The test data was fold {settings.data.fold} (counted from 0) of {settings.data.folds}."
+    if any(test.owner not in ("", site) for site, own in results.tests.items() for test in own):
+        yield "Models that sites had trained alone were also tested at other sites."
     if best := vote(results.study.sites, BEST).step:
         yield f"The best {settings.unit} on the sites' validation data was {best:,}."
 
@@ -162,7 +181,9 @@ def _disclosure(results: Results) -> Iterator[str]:
         "curves": [site for site in results.study.sites if site.history],
         "class_metrics": [site for site in results.study.sites if site.by_class],
     }
-    kinds = [kind for kind in outgoing.sent_in(settings) if kind.names[0] not in received]
+    # A seat that only tests may send other kinds than one that trains.
+    allowed = [kind for site in results.study.sites for kind in outgoing.sent_in(settings.at_site(site.worker))]
+    kinds = [kind for kind in outgoing.KINDS if kind in allowed and kind.names[0] not in received]
     contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
     yield "The sites exchanged encrypted messages through a relay, which saw their addresses, times and sizes."
     yield (
@@ -209,7 +230,7 @@ def _software(results: Results) -> Iterator[str]:
             users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
     for software, sites in users.items():
         yield f"{_some(sites, results)} last ran {software}." if software else ""
-    if unknown := [site.name for site in results.counted if site.history is None and site.state != "missing"]:
+    if unknown := [site.name for site in results.counted if site.history is None and (site.report or site.step)]:
         yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
     if version := version_of("degan"):
         yield f"This report was written with degan {version}."

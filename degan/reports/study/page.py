@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from degan.reports import study_table, verdict_text
+from degan.reports import across_sites, study_table, verdict_text
 from degan.reports.blocks import Block, Cell, Figure, Files, Fold, Grid, Row, Table
 from degan.reports.study import charts, figures, methods
 from degan.reports.study.results import Results
 from degan.storage.runs import metrics, protection, sites
 from degan.utils.atomic import write_whole
 
-FILES = ("methods.md", "gains.svg", "curves.svg", "curves.csv", "classes.csv")
+FILES = ("methods.md", "gains.svg", "curves.svg", "curves.csv", "classes.csv", "tests.csv")
 
 
 def site_table(results: Results) -> list[Block]:
@@ -31,6 +31,8 @@ def stacked(table: study_table.StudyTable, title: str) -> Table:
 
 
 def overview(results: Results) -> list[Block]:
+    if results.settings.run.evaluate_only:
+        return []
     main, *others = figures.curves(results)
     return [Grid([figures.gains(results), main, figures.attendance(results), *others], "figures")]
 
@@ -68,6 +70,7 @@ def provenance(results: Results) -> list[Block]:
 SECTIONS: dict[str, Callable[[Results], list[Block]]] = {
     "sites": site_table,
     "study-figures": overview,
+    "study-tests": figures.across,
     "study-classes": lambda results: [figures.by_class(results)],
     "methods": methods_text,
     "study": provenance,
@@ -85,6 +88,7 @@ def write_files(results: Results) -> None:
         "curves.svg": _svg(figures.curves(results)[0]),
         "curves.csv": study_table.as_csv(list(_curve_rows(results))),
         "classes.csv": study_table.as_csv(list(_class_rows(results))),
+        "tests.csv": study_table.as_csv(list(across_sites.plain_rows(results.tests))),
     }
     for name in FILES:
         if contents[name]:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from degan.reports import study_table
 from degan.settings import Experiment
 from degan.storage.runs import outgoing
 from degan.storage.runs.folder import Run
+from degan.storage.runs.model_tests import ModelTest
 from degan.storage.runs.sites import OTHER_MODEL, Site, Study, final_step
 from degan.storage.runs.verdict import Verdict
+
+# The setting by which a study asks for each optional outgoing kind.
+CONSENTS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}
 
 
 @dataclass(frozen=True)
@@ -43,25 +47,44 @@ class Results:
     def table(self) -> study_table.StudyTable:
         return study_table.of(self.study, self.run, self.settings)
 
-    def why_missing(self, kind: str, setting: str, has_it: Callable[[Site], object]) -> str:
-        """Sentences on the sites that have not sent an outgoing kind; "" if all have.
+    @property
+    def test_sites(self) -> list[str]:
+        """The seats whose data the model has never seen."""
+        return [site.name for site in self.study.sites if self.settings.is_test_site(site.worker)]
+
+    @property
+    def trainers(self) -> list[Site]:
+        return [site for site in self.study.sites if self.trains(site)]
+
+    @property
+    def tests(self) -> dict[str, list[ModelTest]]:
+        return {site.name: site.report.tests for site in self.counted if site.report and site.report.tests}
+
+    def trains(self, site: Site) -> bool:
+        return not (self.settings.run.evaluate_only or self.settings.is_test_site(site.worker))
+
+    def why_missing(self, has_it: Callable[[Site], object], kind: str = "", sites: Sequence[Site] = ()) -> str:
+        """Sentences on the sites from which a result is missing; "" if there are none.
 
         Args:
-            setting: the one by which a study asks for the kind.
+            kind: the result's key in `CONSENTS`, if the study has to ask for it.
+            sites: those that can have the result; by default all.
         """
         if protection := study_table.protected_by(self.settings):
             return f"Not shared: under {protection}, these results stay at the sites."
-        if not outgoing.is_sent(self.settings, kind) and not any(map(has_it, self.counted)):
-            return f"Not shared: the study does not set {setting}."
-        return " ".join(self._absences([site for site in self.counted if not has_it(site)]))
+        if kind and not outgoing.is_sent(self.settings, kind) and not any(map(has_it, self.counted)):
+            return f"Not shared: the study does not set {CONSENTS[kind]}."
 
-    def _absences(self, lacking: Sequence[Site]) -> Iterator[str]:
+        sentences = []
+        sites = sites or self.study.sites
+        lacking = [site for site in sites if site.state != OTHER_MODEL and not has_it(site)]
         if names := [site.name for site in lacking if site.state == "finished"]:
-            yield f"Not shared by {joined(names)}."
+            sentences.append(f"Not shared by {joined(names)}.")
         if names := [f"{site.name} ({site.state})" for site in lacking if site.state != "finished"]:
-            yield f"Nothing yet from {joined(names)}."
-        if names := [site.name for site in self.study.sites if site.state == OTHER_MODEL]:
-            yield f"Left out for a different final model: {joined(names)}."
+            sentences.append(f"Nothing from {joined(names)}.")
+        if names := [site.name for site in sites if site.state == OTHER_MODEL]:
+            sentences.append(f"Left out for a different final model: {joined(names)}.")
+        return " ".join(sentences)
 
 
 def joined(words: Sequence[str]) -> str:

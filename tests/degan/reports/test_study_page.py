@@ -104,7 +104,7 @@ def test_the_files_have_the_values_of_each_site_but_one_with_another_model(tmp_p
 def test_the_page_names_who_has_declined_and_who_has_not_reported(tmp_path):
     declined = Site(1, "paris", "finished", 10, SiteReport(step=10, took_part=10))
     texts = report(tmp_path, [site(0, "berlin"), declined, Site(2, "oslo", "missing", 0)])
-    assert texts["study-figures"].count("Not shared by paris. Nothing yet from oslo (missing).") == 3
+    assert texts["study-figures"].count("Not shared by paris. Nothing from oslo (missing).") == 3
     assert "Not shared by paris" in texts["study-classes"]
     for statement in (
         "site berlin also sent its comparison",

@@ -1,0 +1,110 @@
+"""Models tested where they were not trained: the matrix of lone models, and the results of seats that only test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TypeAlias
+
+from degan.reports import text
+from degan.reports.blocks import Cell, Row, Table
+from degan.reports.study_table import PlainRow, printable
+from degan.storage.runs import metrics, model_tests
+from degan.storage.runs.model_tests import Estimate, ModelTest
+
+# By the name of the site that ran them.
+Tests: TypeAlias = Mapping[str, Sequence[ModelTest]]
+
+MODELS = {"joint": "final model", "best": "best model", "given": "given model"}
+INTERVALS = "In brackets: the 95% interval, in which each patient counts once."
+
+
+def matrix(tests: Tests, note: str = "") -> Table | None:
+    """A row for each lone model and one for the joint model, and a column for each site; None without lone models."""
+    found = model_tests.matrix(tests)
+    if found is None:
+        return None
+    models = {
+        f"{printable(owner)} alone": [found.cells.get((owner, site)) for site in found.sites] for owner in found.owners
+    }
+    if found.joint:
+        models["together"] = [found.joint.get(site) for site in found.sites]
+    estimates = {
+        name: [test.metrics.get(found.metric) if test else None for test in row] for name, row in models.items()
+    }
+    values = [one.value for row in estimates.values() for one in row if one and one.value is not None]
+    best = max(values, default=0.0) if found.better == "higher" else min(values, default=0.0)
+    spread = max(values, default=0.0) - min(values, default=0.0)
+
+    def cell(estimate: Estimate | None, test: ModelTest | None) -> Cell:
+        if test is None or estimate is None or estimate.value is None:
+            return Cell(text.DASH)
+        share = 1 - 0.9 * abs(estimate.value - best) / spread if spread else 1.0
+        remarks = [_interval(found.metric, estimate), f"n = {test.cases:,}"]
+        return Cell(_value(found.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
+
+    rows: list[Row] = [[name, *map(cell, estimates[name], row)] for name, row in models.items()]
+    notes = [
+        f"The {printable(text.word(found.metric))} of each model on each site's test data; {found.better} is better, "
+        f"and darker. {INTERVALS} A dash: not tested there, or undefined.",
+        *(
+            f"The sites tested different lone models of {printable(owner)}; only tests of its current one are shown."
+            for owner in found.conflicts
+        ),
+        note,
+    ]
+    head = ["model", *(f"at {site}" for site in found.sites)]
+    return Table(head, rows, "Across sites", " ".join(filter(None, notes)), "matrix by-class stacked")
+
+
+def outside(tests: Tests, note: str = "") -> Table | None:
+    """The results of the sites that did not train, with their intervals; None without any."""
+    found = [(site, test) for site, own in tests.items() for test in own if test.model in MODELS]
+    if not found:
+        return None
+    names = list(dict.fromkeys(name for _, test in found for name in test.metrics))
+    has_seen = any(test.seen for _, test in found)
+    head = ["site", "model", "test samples", "patients", *["left out"] * has_seen]
+    head += [printable(text.word(name)) for name in names]
+
+    rows: list[Row] = []
+    for site, test in found:
+        counts = [test.cases, test.patients, *[test.seen] * has_seen]
+        results = [_estimate_cell(name, test.metrics.get(name)) for name in names]
+        rows.append([site, MODELS[test.model], *map(text.count, counts), *results])
+    notes = [INTERVALS, "Left out: samples of patients whom the model has seen." * has_seen, note]
+    return Table(head, rows, "Tests without training", " ".join(filter(None, notes)), "stacked")
+
+
+def plain_rows(tests: Tests) -> Iterator[PlainRow]:
+    """One row for each site, model and metric, for a CSV file."""
+    for site, own in tests.items():
+        for test in own:
+            for name, one in test.metrics.items():
+                yield {
+                    "site": site,
+                    "model": test.model,
+                    "trained_at": test.owner,
+                    "metric": metrics.plain(name),
+                    "value": one.value,
+                    "low": one.low,
+                    "high": one.high,
+                    "test_samples": test.cases,
+                    "patients": test.patients,
+                    "left_out": test.seen,
+                }
+
+
+def _estimate_cell(name: str, estimate: Estimate | None) -> Cell:
+    if estimate is None or estimate.value is None:
+        return Cell(text.DASH)
+    return Cell(_value(name, estimate.value), after=_interval(name, estimate))
+
+
+def _value(name: str, value: float) -> str:
+    return f"{value:.1%}" if metrics.kind_of(name).unit == "share" else text.short(value)
+
+
+def _interval(name: str, estimate: Estimate) -> str:
+    if estimate.low is None or estimate.high is None:
+        return ""
+    return f"({_value(name, estimate.low).rstrip('%')} to {_value(name, estimate.high).rstrip('%')})"

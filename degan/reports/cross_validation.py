@@ -1,0 +1,141 @@
+"""The runs of a grid over `data.fold` as one table, for local runs and for the experiments of a study."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from degan.reports import text, verdict_text
+from degan.reports.study_table import StudyTable, TableCell, printable
+from degan.storage.runs import folds, metrics, provenance
+from degan.storage.runs.folder import Run
+from degan.storage.runs.folds import AT_BEST, Combined, CrossValidation, FoldRun
+from degan.storage.runs.lines import Line
+from degan.storage.runs.records import number
+from degan.storage.runs.verdict import Verdict
+
+ALONE, GAIN = " alone", " gain"
+METHOD = (
+    "Each value is the mean over the folds, weighted by their test samples, ± the standard deviation over the folds. "
+    "The folds share training data, so there is no confidence interval."
+)
+
+
+def grouped(runs: Sequence[Run]) -> list[list[int]]:
+    """The indices of the runs that differ in `data.fold` alone.
+
+    A fold that was run again counts once: the later run, unless it has results from fewer sites.
+    """
+    known = [(index, run.experiment) for index, run in enumerate(runs) if run.experiment and run.experiment.data.folds]
+    known.sort(key=lambda item: len(final_results(runs[item[0]]).metrics))
+    groups = folds.grouped([settings for _, settings in known])
+    return sorted(sorted(known[place][0] for place in group) for group in groups)
+
+
+def combined(runs: Sequence[Run]) -> CrossValidation:
+    """The result of one group of `grouped`."""
+    return folds.combine([final_results(run) for run in runs])
+
+
+def final_results(run: Run) -> FoldRun:
+    """The results of a run's final model, by seat. A site that has not finished has none."""
+    assert run.experiment is not None, "the settings of the run have loaded"
+    lines: dict[str, dict[str, Line]] = {}
+    verdicts: dict[str, Verdict] = {}
+    if run.study is not None:
+        for site in run.study.sites:
+            if site.state == "finished" and site.report is not None:
+                lines[site.name], verdict = _of_final_model(site.report.metrics, site.step), site.report.verdict
+                verdicts |= {site.name: verdict} if verdict and verdict.step == site.step else {}
+    else:
+        last = run.planned_steps or 0
+        for worker, seat in enumerate(provenance.seats_of(run.experiment)):
+            lines[seat], verdict = _of_final_model(_newest_lines(run, worker), last), run.verdicts.get(worker)
+            verdicts |= {seat: verdict} if verdict and verdict.step == last else {}
+
+    # Without evaluations, the verdict has the only result.
+    for seat, verdict in verdicts.items():
+        if (found := verdict.overall) is not None:
+            custom = {"better": found.better, "ranks": True} if found.metric else {}
+            line = {"metric": verdict_text.word(found), "value": found.together, "cases": found.samples, **custom}
+            lines[seat].setdefault(verdict_text.word(found), line | {"step": verdict.step})
+    return FoldRun(run.experiment, {seat: own for seat, own in lines.items() if own}, verdicts)
+
+
+def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
+    """A worker's lines as in `SiteReport.metrics`."""
+    lines = {}
+    best = run.best_steps.get(worker)
+    for name, by_worker in run.details.items():
+        if (line := by_worker.get(worker)) is not None and name in run.measures:
+            lines[metrics.plain(name)] = line
+            if best is not None and best != line.get("step") and best in run.measures[name][worker]:
+                lines[metrics.plain(name) + AT_BEST] = line | {"step": best, "value": run.measures[name][worker][best]}
+    return lines
+
+
+def _of_final_model(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
+    """The scalar metrics at the last step, and at the best one."""
+    return {
+        name: line
+        for name, line in lines.items()
+        if metrics.shown([metrics.name_in(line)]) and number(line.get("value")) is not None
+        if line.get("step") == step or name.endswith(AT_BEST)
+    }
+
+
+def table(result: CrossValidation, unit: str = "step") -> StudyTable:
+    """A row for each site, and a column for each metric."""
+    rows: dict[str, dict[str, TableCell]] = {}
+    for one in result.rows:
+        folds_done = f"{len(one.values)} of {result.folds}"
+        row = rows.setdefault(
+            one.site,
+            {
+                "site": TableCell(one.site, {"site": one.site}),
+                "folds": TableCell(folds_done, {"folds": len(one.values)}),
+                "test samples": TableCell(text.count(one.cases), {"test_samples": one.cases}),
+            },
+        )
+        title = _title(one.metric, unit)
+        plain = {title: one.mean} | ({} if one.deviation is None else {f"{title} SD": one.deviation})
+        row[title] = TableCell(formatted(one), dict(plain))
+
+    head = list({title: None for row in rows.values() for title in row}) or ["site"]
+    is_partial = any(not one.is_complete for one in result.rows)
+    notes = [
+        f"{result.folds}-fold cross-validation. {METHOD}" if rows else "No fold has a result yet.",
+        "An asterisk marks an incomplete result." * is_partial,
+        "Gains in accuracy are in percentage points." * any(one.metric == f"accuracy{GAIN}" for one in result.rows),
+        *(f"Note: {note}." for note in result.notes),
+    ]
+    return StudyTable(list(rows.values()), head, " ".join(filter(None, notes)))
+
+
+def formatted(one: Combined) -> str:
+    """`81.2% ± 1.4`, with an asterisk if folds are missing or overlap."""
+    mean, deviation = (value_text(one.metric, one.mean), one.deviation)
+    spread = "" if deviation is None else f" ± {value_text(one.metric, deviation).strip('+%')}"
+    return mean + spread + "*" * (not one.is_complete)
+
+
+def value_text(metric: str, value: float) -> str:
+    """A value of a metric in a row of `CrossValidation`."""
+    is_share = metrics.kind_of(_stem(metric)).unit == "share"
+    if metric.endswith(GAIN):
+        return verdict_text.points(value) if is_share else f"{value:+.3g}"
+    return f"{value:.1%}" if is_share else text.short(value)
+
+
+def as_plain(result: CrossValidation) -> dict[str, Any]:
+    """For JSON."""
+    return result._asdict() | {"rows": [one._asdict() for one in result.rows]}
+
+
+def _stem(metric: str) -> str:
+    return metric.removesuffix(AT_BEST).removesuffix(ALONE).removesuffix(GAIN)
+
+
+def _title(metric: str, unit: str) -> str:
+    stem = _stem(metric)
+    return printable(text.word(stem) + metric.removeprefix(stem).replace("step", unit))
