@@ -135,7 +135,7 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[s
     for site, (sight, _) in zip(found, seated, strict=True):
         if site.state == sites.OTHER_SETTINGS:
             sight = dataclasses.replace(sight, news={})
-        of_study = {"site": site.name, "report": site.report, "provenance": site.provenance}
+        of_study: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
         of_study |= {"history": site.history, "by_class": site.by_class}
         workers.append(
             {

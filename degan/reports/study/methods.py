@@ -78,14 +78,7 @@ def _training(results: Results) -> Iterator[str]:
         return
 
     mode = settings.mode
-    always = ("fraction", "weighting", "reduce") if type(mode) is Federated and not settings.has_epsilon else ()
-    if isinstance(mode, Federated) and always:
-        always = ("local_time_s" if mode.local_time_s else "local_steps", *always)
-        # These have no effect then.
-        unused = {"local_steps"} if settings.is_script or settings.is_discriminant else set()
-        unused |= {"fraction"} if mode.cohort else set()
-        always = tuple(key for key in always if key not in unused)
-    algorithm = f"the algorithm {mode.__struct_config__.tag}{_values(mode, always)}"
+    algorithm = f"the algorithm {mode.__struct_config__.tag}{_values(mode, _main_settings(settings))}"
     duration = many(last, settings.unit)
     if last < settings.run.steps:
         duration += f" of at most {settings.run.steps:,} (early stopping, patience {settings.run.patience})"
@@ -103,6 +96,16 @@ def _training(results: Results) -> Iterator[str]:
     if settings.keep_local:
         yield f"Tensors that match {joined(settings.keep_local)} stayed at each site."
     yield from _inputs(results)
+
+
+def _main_settings(settings: Experiment) -> list[str]:
+    """The settings of FedAvg that a paper states even at their defaults, without those that have no effect."""
+    mode = settings.mode
+    if type(mode) is not Federated or settings.has_epsilon or settings.is_discriminant:
+        return []
+    length = ["local_time_s"] if mode.local_time_s else [] if settings.is_script else ["local_steps"]
+    is_weighted = mode.reduce not in ("median", "trimmed_mean")
+    return [*length, "cohort" if mode.cohort else "fraction", *["weighting"] * is_weighted, "reduce"]
 
 
 def _inputs(results: Results) -> Iterator[str]:

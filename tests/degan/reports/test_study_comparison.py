@@ -23,9 +23,8 @@ from degan.storage.runs.model_tests import Estimate, ModelTest
 from degan.storage.runs.site_details import History
 from degan.storage.runs.sites import Site, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
-from tests.degan.reports.test_study_page import SHARED, report, rows_of
+from tests.degan.reports.test_study_page import PLAIN, SHARED, report, rows_of
 from tests.support.run_folders import Page
-from tests.support.studies import PLAIN
 
 ACCURACIES, CASES = np.array([0.5, 0.75, 0.8]), np.array([10, 20, 50])
 

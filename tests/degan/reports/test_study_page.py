@@ -18,9 +18,10 @@ from degan.storage.runs.sites import Site, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
 from launch.status import remote
 from peers.bus.redis.visitor import Sight
+from tests.support import studies
 from tests.support.run_folders import Page
-from tests.support.studies import PLAIN, Study
 
+PLAIN = studies.PLAIN | {"data": studies.PLAIN["data"] | {"name": "folder", "root": "images"}}
 SHARED = {"steps": 10, "share_verdict": True, "share_curves": True, "share_classes": True}
 SVG = "{http://www.w3.org/2000/svg}"
 PRIVATE = {
@@ -169,5 +170,7 @@ def test_the_live_page_has_the_sections_of_the_report(tmp_path):
 @pytest.mark.parametrize(("live", "expected"), [({"step": 7}, 7), ({"step": 2}, 5), ({"step": "x"}, 5), (None, 5)])
 def test_the_newer_of_a_sites_report_and_news_counts(tmp_path, live, expected):
     left = msgspec.to_builtins(SiteReport(step=5, took_part=5, history=History(step=5)))
-    look = remote.seen(Study(tmp_path, ["a", "b"]).settings, [Sight(news={"history": live}, report=left), Sight()])
+    look = remote.seen(
+        studies.Study(tmp_path, ["a", "b"]).settings, [Sight(news={"history": live}, report=left), Sight()]
+    )
     assert remote.sites_of(look)[0].history.step == expected
