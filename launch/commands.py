@@ -21,6 +21,7 @@ from degan.utils.import_names import own_name
 from degan.utils.spelling import near
 from launch import options, package
 from launch.output import Output
+from launch.study import options as study
 
 
 class Command(NamedTuple):
@@ -65,7 +66,7 @@ SECTIONS = {
     "follow a run": {
         "status": Command("launch.status.commands:show", "show the progress of a run", options.status),
         "dashboard": Command("launch.dashboard.server:serve", "show runs live, in a browser", options.dashboard),
-        "stop": Command("launch.status.commands:stop", "stop all workers after the same step, and save", options.stop),
+        "stop": Command("launch.study.organiser:stop_command", "stop and save a run, or one experiment", study.stop),
     },
     "use a run": {
         "predict": Command("degan.cli.predict", "apply a trained model to new images or other data"),
@@ -80,6 +81,9 @@ SECTIONS = {
         "relay": Command("launch.study.relay:relay", "start the relay, to which all sites connect", options.relay),
         "invite": Command("launch.study.invite:invite", "write a site's invitation", options.invite),
         "join": Command("launch.study.join:run", "take part in a study with an invitation", options.join),
+        "serve": Command("launch.study.service.serve:serve", "stay online for all experiments of a study", study.serve),
+        "submit": Command("launch.study.organiser:submit_command", "queue experiments for the sites", study.submit),
+        "approve": Command("launch.study.service.approve:approve", "approve or decline an experiment", study.approve),
         "record": Command("degan.cli.record", "list what the workers of a run have sent, by day"),
     },
     "research": {

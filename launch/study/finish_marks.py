@@ -3,7 +3,8 @@ it.
 
 Without them, late sites at a restarted relay could not know that the study is over, and would train a second model.
 A mark is an encrypted digest of the settings (`degan.runtime.final_model`). The sites' encrypted reports for the leader
-(`degan.worker.site_report`) are kept in the same way. Nothing else of the relay goes to its disk.
+(`degan.worker.site_report`) are kept in the same way. So is the encrypted queue (`launch.study.relay_queue`). Nothing
+else of the relay goes to its disk.
 """
 
 from __future__ import annotations
@@ -14,20 +15,24 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote, unquote
 
 import msgspec
 import redis
 
 from degan.settings.security import CA, CERTIFICATE, KEY
 from degan.utils.atomic import PRIVATE, write_whole
+from launch.study.relay_queue import INDEX, PREFIX, SAVED
+from launch.study.submission import sha256
 from peers.bus.redis.client import make_client
 from peers.bus.redis.tls import Access
 
 # In the relay's folder: the `Login`, and the marks by their keys.
 LOGIN, MARKS = "marks-login.json", "marks.json"
+QUEUE = "queue"
 USER = "marks"
 PATTERN = "degan:*:finished"
-RIGHTS = ("resetkeys", f"~{PATTERN}", "-@all", "+select", "+keys", "+mget", "+set")
+RIGHTS = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
 # A relay that has not answered for so long is reported.
 PATIENCE_S = 30.0
@@ -64,20 +69,77 @@ class Keeper:
             self._saved = marks
 
 
+class QueueKeeper:
+    """Restores the queue from a folder once, and from then on saves it there, one file for each key."""
+
+    def __init__(self, client: Any, folder: Path):
+        self._client = client
+        self._folder = folder
+        # The SHA-256 of each saved value by its key; None until they are restored.
+        self._saved: dict[str, str] | None = None
+
+    def turn(self) -> None:
+        """Poll once. Raises redis.RedisError, OSError."""
+        if self._saved is None:
+            self._saved = self._restore()
+        saved = self._saved
+
+        self._save(saved, self._keys("site:*:states"))
+        (index,) = self._client.mget([INDEX])
+        # The organiser writes the index last, so its other keys change only with it.
+        if index is not None and sha256(index) != saved.get(INDEX):
+            keys = self._keys("experiment:*") + self._keys("file:*")
+            self._save(saved, keys)
+            self._write(saved, INDEX, index)
+            for key in [key for key in saved.keys() - keys if key.startswith(f"{PREFIX}file:")]:
+                self._path(key).unlink(missing_ok=True)
+                del saved[key]
+            self._client.set(SAVED, saved[INDEX])
+
+    def _restore(self) -> dict[str, str]:
+        saved = {}
+        for path in sorted(self._folder.glob("[!.]*"), key=lambda path: path == self._path(INDEX)):
+            value = path.read_bytes()
+            self._client.set(unquote(path.name), value, nx=True)
+            saved[unquote(path.name)] = sha256(value)
+        return saved
+
+    def _keys(self, pattern: str) -> list[str]:
+        return [key.decode(errors="replace") for key in self._client.keys(PREFIX + pattern)]
+
+    def _save(self, saved: dict[str, str], keys: list[str]) -> None:
+        for key in keys:
+            (value,) = self._client.mget([key])
+            if value is not None and sha256(value) != saved.get(key):
+                self._write(saved, key, value)
+
+    def _write(self, saved: dict[str, str], key: str, value: bytes) -> None:
+        self._folder.mkdir(exist_ok=True)
+        write_whole(self._path(key), value, mode=PRIVATE)
+        saved[key] = sha256(value)
+
+    def _path(self, key: str) -> Path:
+        return self._folder / quote(key, safe="")
+
+
 def main() -> None:
     """Keep the marks until the relay ends, which ends this process too."""
     login = msgspec.json.decode(Path(LOGIN).read_bytes(), type=Login)
     # The argument is the port of `degan relay --port`.
     url = re.sub(r":\d+(?=/|$)", f":{sys.argv[1]}", login.url) if any(sys.argv[1:]) else login.url
-    keeper = Keeper(make_client(url, Access(USER, login.password, CA, CERTIFICATE, KEY)), Path(MARKS))
+    client = make_client(url, Access(USER, login.password, CA, CERTIFICATE, KEY))
+    keeper, queue_keeper = Keeper(client, Path(MARKS)), QueueKeeper(client, Path(QUEUE))
     worked_s, has_said = time.monotonic(), False
     while True:
         try:
             keeper.turn()
+            # The users of an older study have no rights to a queue until the organiser submits one.
+            with contextlib.suppress(redis.exceptions.NoPermissionError):
+                queue_keeper.turn()
             worked_s, has_said = time.monotonic(), False
         except (redis.RedisError, OSError) as error:
             if not has_said and time.monotonic() - worked_s > PATIENCE_S:
-                print(f"after a restart the relay will not know whether the study is over: {error}", file=sys.stderr)
+                print(f"the relay cannot save the queue and the sites' results for a restart: {error}", file=sys.stderr)
                 has_said = True
         time.sleep(POLL_S)
 

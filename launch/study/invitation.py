@@ -45,6 +45,7 @@ class Invitation(msgspec.Struct, frozen=True):
         identity: of the study; empty for a study that was made before studies had one.
         code: the study's custom code; None where it has none, or the leader has not named it.
         weights_sha256: of the file of `init_from`, which a site gets apart from the invitation; empty for none.
+        organiser_key: the public key that verifies submitted experiments; empty before degan 0.3.
     """
 
     study: str
@@ -57,6 +58,7 @@ class Invitation(msgspec.Struct, frozen=True):
     identity: str = ""
     code: Code | None = None
     weights_sha256: str = ""
+    organiser_key: str = ""
 
     @property
     def study_identity(self) -> str:
@@ -109,6 +111,15 @@ def weights_sha256(init_from: str) -> str:
         while block := file.read(2**20):
             digest.update(block)
     return digest.hexdigest()
+
+
+def check_weights_complete(init_from: str) -> None:
+    """Raises UsageError: the one file that the sites get lacks some of the weights."""
+    if frozen := initial_weights.frozen_files(initial_weights.locate(init_from)):
+        raise UsageError(
+            f"init_from: the frozen parameters of {init_from} are not in its checkpoint, so the sites would lack them; "
+            f"run python -m degan.export {frozen[0].parent.parent} --out initial.safetensors, and name that file"
+        )
 
 
 def read(path: Path) -> Invitation:

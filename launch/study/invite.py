@@ -17,7 +17,8 @@ from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
 from launch.study import relay, study_code
-from launch.study.invitation import MOST_BYTES, Invitation, weights_sha256
+from launch.study.invitation import MOST_BYTES, Invitation, check_weights_complete, weights_sha256
+from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
 from launch.study.study_folder import (
     DAYS,
@@ -74,7 +75,9 @@ def invite(
     relay.wait_for_start(file, folder, log)
     custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
-    weights = _weights_to_send(experiment.init_from) if experiment.init_from else ""
+    if experiment.init_from:
+        check_weights_complete(experiment.init_from)
+    weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
     worker = _seat(experiment, site)
     passwords = read_passwords(folder, file)
     if has_new_key:
@@ -85,6 +88,7 @@ def invite(
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
         authority = authority_of(folder, days)
         identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
+        organiser_key = QueueFolder(folder).public_key()
     certificate, key = authority.issue(user_of(worker), hosts=[])
     invitation = Invitation(
         study=experiment.name,
@@ -102,6 +106,7 @@ def invite(
         identity=identity,
         code=custom,
         weights_sha256=weights,
+        organiser_key=organiser_key,
     )
     if len(invitation.text()) > MOST_BYTES // 2:
         option = custom.option if custom else "--code"
@@ -130,6 +135,7 @@ def invite(
     if experiment.init_from:
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: python -m launch join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
+    log.log(f"or, for all experiments that you submit: python -m launch serve {path.name} --root THEIR-DATA")
     return 0
 
 
@@ -166,16 +172,6 @@ def _warn_of_packages(code: str | None, log: Log) -> None:
             f"warning: the script imports {', '.join(names)} from a folder, which is neither in the invitation nor in "
             "its digest; each site must install it"
         )
-
-
-def _weights_to_send(init_from: str) -> str:
-    """The digest of the one file that the sites get. Raises UsageError: it does not have all weights."""
-    if frozen := initial_weights.frozen_files(initial_weights.locate(init_from)):
-        raise UsageError(
-            f"init_from: the frozen parameters of {init_from} are not in its checkpoint, so the sites would lack them; "
-            f"run python -m degan.export {frozen[0].parent.parent} --out initial.safetensors, and name that file"
-        )
-    return weights_sha256(init_from)
 
 
 def _without_sites(passwords: dict[str, str]) -> dict[str, str]:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import os
 import shlex
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -27,13 +24,13 @@ from degan.storage.runs.outgoing import disclosure
 from degan.utils.atomic import write_whole
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
-from degan.utils.paths import expand, run_folder
+from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.hosts import nodes
 from launch.interrupts import handling
 from launch.local import pages
-from launch.study import check, invitation, study_code
+from launch.study import check, invitation, seat, study_code
 
 # Signals within this time are one request that has come on several ways.
 SAME_REQUEST_S = 1.0
@@ -78,15 +75,8 @@ def run(
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
         code, unread = _code(invited, code, log)
-        given = [
-            f"security.folder={secrets}",
-            f"security.study={invited.study_identity}",
-            f"security.inputs={json.dumps(invited.inputs)}",
-            "run.record=true",
-            *(["run.baseline=true"] if invited.collects_verdicts else []),
-            *([_override("data.root", str(Path(root).expanduser().absolute()))] if root else []),
-        ]
-        own = [*overrides, *_label_map(labels), *_weights(invited, init_from, overrides)]
+        given = seat.study_overrides(invited, Path(secrets), root)
+        own = [*overrides, *seat.label_overrides(labels), *_weights(invited, init_from, overrides)]
         mine = [*given, *own]
         try:
             experiment = degan.settings.load(settings, mine, code=code)
@@ -105,9 +95,8 @@ def run(
         _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
         _check_inputs(folder, invited, experiment, log)
-        data = experiment.data
-        if not (root or unread) and data.name == "folder" and not expand(data.folder or "", "data.root").exists():
-            raise UsageError(f"there is no folder {data.root}; add --root DIR, the folder with this site's images")
+        if not (root or unread):
+            seat.check_root(experiment)
 
         verb = "is invited to" if is_check or unread else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
@@ -120,9 +109,7 @@ def run(
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         if experiment.is_script and invited.code is not None:
             _describe_script(invited.code, experiment, script_words, log)
-        words = [str(invited.worker), "--config", str(settings), "--out", str(folder)]
-        words += [word for one in mine for word in ("--set", one)]
-        words += code_option.words(code_option.for_workers(code, experiment))
+        words = seat.worker_arguments(invited.worker, settings, folder, mine, code, experiment)
         command = [sys.executable, "-m", "degan.worker", *words]
         own_words = ["--", *script_words] if script_words else []
         if is_check:
@@ -138,7 +125,7 @@ def run(
             [*command, "--resume", "latest", *own_words],
             invited.until,
             changed,
-            tend=lambda: _restore(Path(secrets), files),
+            tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
         if code_of_worker == 0 and (folder / FILE).exists():
             pages.report(folder, log)
@@ -210,23 +197,7 @@ def _weights(invited: invitation.Invitation, given: str | None, overrides: Seque
             f"--init-from {given}: its sha256 is {found}, and that of the study's initial weights {expected}; ask the "
             "leader for the file"
         )
-    return [_override("init_from", str(Path(given).expanduser().absolute()))]
-
-
-def _label_map(labels: Sequence[str]) -> list[str]:
-    """The setting for the words of `--label`. Raises UsageError."""
-    found: dict[str, str] = {}
-    for label in labels:
-        spelling, _, name = (part.strip() for part in label.rpartition("="))
-        if not spelling or not name:
-            raise UsageError(f"--label {label}: expected SPELLING=CLASS, as in --label Pneumonie=pneumonia")
-        if found.setdefault(spelling, name) != name:
-            raise UsageError(f"--label {label}: {spelling} is {found[spelling]} already; give each spelling one class")
-    return [_override("data.label_map", found)] if found else []
-
-
-def _override(key: str, value: object) -> str:
-    return f"{key}={json.dumps(value, ensure_ascii=False)}"
+    return [seat.override("init_from", str(Path(given).expanduser().absolute()))]
 
 
 def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
@@ -291,17 +262,6 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
     if max(steps) >= experiment.run.steps:
         raise UsageError(f"{folder} holds the result of {other}; choose another --out")
     log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; another --out begins again")
-
-
-def _restore(folder: Path, files: Mapping[str, str]) -> None:
-    """Write the secrets again that a cleaner of temporary files has removed; the worker reads them at each return."""
-    # With a full disk the next call tries again.
-    with contextlib.suppress(OSError):
-        if missing := {name: text for name, text in files.items() if not (folder / name).exists()}:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # Another user may have made a folder of this name meanwhile.
-            if folder.lstat().st_uid == os.getuid():
-                nodes.write_secrets(folder, missing)
 
 
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:

@@ -7,6 +7,7 @@
 | passwords.json | of each site by its name, and of the keeper, who lets sites in and out |
 | code.json, weights.sha256 | the code and the digest of the initial weights, as the newest invitation has them |
 | inputs.json | the same for each `name` under which sites were invited |
+| organiser.key, queue/ | the submitted experiments; see `launch.study.queue_folder` |
 | identity | tells this study from another of the same name; a study of an earlier version has none |
 
 The relay has no run key, so whoever owns its machine sees sizes, numbers and leases.
@@ -21,7 +22,7 @@ import json
 import re
 import secrets
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment, script
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.redis_urls import parse
-from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, user_of
+from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_whole
@@ -42,8 +43,9 @@ from launch.hosts import nodes
 from launch.hosts.certificates import LOCAL, Authority, is_local, serves
 from launch.hosts.nodes import CA_KEY, Node, new_password
 from launch.local import servers
-from launch.study import finish_marks
+from launch.study import finish_marks, relay_queue
 from launch.study.invitation import MOST_BYTES, inputs_digest, stored_identity
+from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.complaints import cause_of
@@ -133,19 +135,24 @@ def as_leader(file: str) -> Experiment | None:
     folder = folder_of(file, None) if Path(file).is_file() else None
     if folder is None or not (folder / PASSWORDS).is_file():
         return None
-    with using(folder):
-        has_one = (folder / IDENTITY).exists()
-        identity = (folder / IDENTITY).read_text().strip() if has_one else stored_identity((folder / CA).read_text())
     inputs = inputs_of(folder, file)
     experiment = load(file, inputs.code)
     digest = inputs_digest(inputs.code, inputs.weights, experiment.data.batch_size)
-    return degan.settings.changed(experiment, security={"study": identity, "inputs": digest})
+    return degan.settings.changed(experiment, security={"study": identity_of(folder), "inputs": digest})
 
 
-def load(file: str, code: Code | None) -> Experiment:
+def identity_of(folder: Path) -> str:
+    """The value of `security.study`. Raises UsageError."""
+    with using(folder):
+        if (folder / IDENTITY).exists():
+            return (folder / IDENTITY).read_text().strip()
+        return stored_identity((folder / CA).read_text())
+
+
+def load(file: str, code: Code | None, overrides: Sequence[str] = ()) -> Experiment:
     """The experiment of a study; its code is read, and not run. Raises UsageError: it has no relay with TLS."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
-        overrides = [script.arguments_override(code.arguments)] if code and code.arguments else []
+        overrides = [*([script.arguments_override(code.arguments)] if code and code.arguments else []), *overrides]
         experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
     script.check_steps(experiment)
     if experiment.is_script and not (code and code.is_script):
@@ -240,6 +247,8 @@ def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
     folder = folder_of(file, None)
     if not (folder / PASSWORDS).is_file():
         return []
+    if _is_submitted(folder, experiment):
+        return [organiser_login(file)]
     passwords = read_passwords(folder, file)
     with using(folder):
         run_key = bytes.fromhex((folder / RUN_KEY).read_text())
@@ -247,6 +256,19 @@ def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
         raise UsageError(NOBODY_IS_IN)
     seats = enumerate(seats_of(experiment))
     return [(_access(folder, user_of(worker), passwords[site]), run_key) for worker, site in seats if site in passwords]
+
+
+def organiser_login(file: str) -> tuple[Access, bytes]:
+    """The organiser's own credentials, and the run key. Raises UsageError."""
+    folder = folder_of(file, None)
+    passwords = read_passwords(folder, file)
+    with using(folder):
+        return _access(folder, KEEPER, passwords[KEEPERS]), bytes.fromhex((folder / RUN_KEY).read_text())
+
+
+def _is_submitted(folder: Path, experiment: Experiment) -> bool:
+    with using(folder):
+        return any(one.name == experiment.name for one in QueueFolder(folder).submissions())
 
 
 def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
@@ -257,11 +279,14 @@ def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
     """
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
+    with using(folder):
+        paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
+        files = {path.name: path.read_bytes() for path in paths}
+    if _is_submitted(folder, experiment):
+        nodes.write_secrets(target, {**files, USER: KEEPER, PASSWORD: passwords[KEEPERS]})
+        return 0
     for worker, site in enumerate(seats_of(experiment)):
         if site in passwords:
-            with using(folder):
-                paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
-                files = {path.name: path.read_bytes() for path in paths}
             nodes.write_secrets(target, {**files, PASSWORD: passwords[site]})
             return worker
     raise UsageError(NOBODY_IS_IN)
@@ -302,7 +327,13 @@ def save(
             f"warning: {experiment.name} shares its seats with {', '.join(others)}, and has other ones; this locks "
             f"{moved} out there; to run both, give each its own relay"
         )
-    users[KEEPER] = ["on", "resetpass", _digest(passwords[KEEPERS]), "-@all", "+ping", "+acl", "+client"]
+    with using(folder):
+        submissions = QueueFolder(folder).submissions()
+    for site in filter(passwords.__contains__, sites):
+        rules = relay_queue.site_rules(site, submissions)
+        users[relay_queue.user_of(site)] = ["on", "resetpass", _digest(passwords[site]), *rules]
+    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
+    users[KEEPER] = ["on", "resetpass", _digest(passwords[KEEPERS]), "allkeys", "-@all", *commands]
     users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]
 
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
@@ -322,7 +353,7 @@ def _unseated(folder: Path, users: Mapping[str, list[str]]) -> str:
         lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
     sites = {_digest(password): site for site, password in passwords.items() if site not in (KEEPERS, MARKS)}
     held = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
-    return ", ".join(sites[digest] for user, digest in held if digest not in users.get(user, ()))
+    return ", ".join(dict.fromkeys(sites[digest] for user, digest in held if digest not in users.get(user, ())))
 
 
 def _digest(password: str) -> str:

@@ -27,7 +27,7 @@ from launch.__main__ import main
 from launch.hosts import nodes
 from launch.hosts.certificates import Authority
 from launch.local import servers
-from launch.study import finish_marks, invitation, join
+from launch.study import finish_marks, invitation, join, seat
 from launch.study import relay as relay_command
 from launch.study import study_folder as studies
 from peers.bus.redis.bus import RedisBus
@@ -233,7 +233,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number, proc
     )
 
     def tend():
-        join._restore(secrets, {"run.key": "ab"})
+        seat.restore_secrets(secrets, {"run.key": "ab"})
         if ready.exists():
             ready.unlink()
             signal.raise_signal(number)

@@ -1,0 +1,27 @@
+"""What a site's service (`degan serve`) tells the worker that it has started, through the environment."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+
+# Names a file with the JSON list of the workers that are not expected. The service keeps it current.
+ABSENT = "DEGAN_ABSENT"
+# The policy's `min_patients`.
+MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
+# A worker with fewer patients leaves this file in its run folder.
+TOO_FEW_PATIENTS = "too-few-patients"
+
+
+def absent_workers() -> list[int]:
+    """The workers whose sites have declined, have failed, await approval or are offline; [] without a service."""
+    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
+        return msgspec.json.decode(Path(os.environ[ABSENT]).read_bytes(), type=list[int])
+    return []
+
+
+def min_patients() -> int:
+    return int(os.environ.get(MIN_PATIENTS) or 0)

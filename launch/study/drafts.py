@@ -1,0 +1,184 @@
+"""From a study's file, overrides and a grid to the settings of submitted experiments, and back."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+import degan.settings
+from degan.errors import UsageError
+from degan.settings import Experiment, yaml_text
+from degan.settings.loading import FILE
+from degan.settings.schema.models import Pretrained
+from degan.settings.script import START_S
+from degan.storage.runs import initial_weights, outgoing
+from degan.storage.runs.environment import version_of
+from degan.storage.runs.provenance import seats_of
+from degan.utils.logs import Log
+from launch.study import allowed, invitation, study_folder
+from launch.study.kinds import TRAIN
+from launch.study.policy import sites_at_start
+from launch.study.queue_folder import QueueFolder
+from launch.study.study_code import Code
+from launch.study.submission import Index, Submission
+from launch.sweep.grid import Cell
+
+# A run's name has at most 64 characters, with the experiment's number.
+MAX_NAME = 56
+MANIFEST = "manifest.json"
+
+
+class Draft(NamedTuple):
+    """An experiment that has been checked, and has no number yet."""
+
+    kind: str
+    experiment: Experiment
+    point: tuple[str, ...]
+    overrides: tuple[str, ...]
+    code: Code | None
+    weights: Path | None
+
+
+def relay_of(experiment: Experiment) -> str:
+    """The URL of a study's relay, without a seat."""
+    assert isinstance(experiment.peers, list), "a study has a relay"
+    return experiment.peers[0].partition("#")[0]
+
+
+def drafts_of(
+    file: str,
+    study: Experiment,
+    code: Code | None,
+    overrides: Sequence[str],
+    points: Sequence[Cell],
+    kind: str,
+    log: Log,
+) -> list[Draft]:
+    """One draft for each grid point.
+
+    Args:
+        study: the settings of the file without overrides.
+
+    Raises:
+        UsageError: a point's settings are invalid, or no site would accept them.
+    """
+    if code is not None and sum(map(len, code.files.values())) > invitation.MOST_BYTES:
+        raise UsageError(f"{code.option}: expected at most 4 MB; keep data and weights out of the Python files")
+    of_study = allowed.of_site(study)
+    drafts = []
+    for point in points:
+        experiment = _with_defaults(study_folder.load(file, code, [*overrides, *point.settings]))
+        _check(experiment, study, of_study)
+        weights = None
+        if experiment.init_from and kind == TRAIN:
+            weights = initial_weights.locate(experiment.init_from)
+            invitation.check_weights_complete(experiment.init_from)
+        drafts.append(Draft(kind, experiment, point.settings, tuple(overrides), code, weights))
+
+    if left := [key for key in of_study if key not in ("data.root", "init_from")]:
+        log.log(f"not submitted, because each site has its own: {', '.join(left)}")
+    first = drafts[0].experiment
+    if kind == TRAIN and _needed(first):
+        log.log(f"training needs {_needed(first)} of the {first.workers} sites, and includes all that are ready")
+    return drafts
+
+
+def _with_defaults(experiment: Experiment) -> Experiment:
+    """The defaults of a queue: a majority suffices, sites wait for each other, and they have time to read data."""
+    bus = msgspec.to_builtins(experiment.bus)
+    if experiment.bus.on_isolation == "stop":
+        bus["on_isolation"] = "wait"
+    if experiment.bus.begin_with is None and not experiment.has_epsilon:
+        bus["begin_with"] = experiment.workers // 2 + 1
+    default_s = next(one.default for one in allowed.settings_in(experiment) if one.key == "connect_timeout_s")
+    timeout_s = START_S if experiment.connect_timeout_s == default_s else experiment.connect_timeout_s
+    return degan.settings.changed(experiment, bus=bus, connect_timeout_s=timeout_s)
+
+
+def _check(experiment: Experiment, study: Experiment, of_study: dict[str, Any]) -> None:
+    if relay_of(experiment) != relay_of(study):
+        raise UsageError("peers.relay: all experiments use the study's relay; leave it out")
+    if unknown := [seat for seat in seats_of(experiment) if seat not in seats_of(study)]:
+        raise UsageError(f"peers.seats: {unknown[0]} has no seat; add it to the study's file, and invite it")
+
+    of_site = allowed.of_site(experiment)
+    for key in allowed.forbidden(experiment):
+        if key not in of_site:
+            raise UsageError(f"{key}: an experiment cannot name a file or other free text at a site; leave it out")
+        if key != "init_from" and of_site[key] != of_study.get(key):
+            raise UsageError(f"{key}: each site chooses this itself, so an experiment cannot; leave it out")
+
+
+def _needed(experiment: Experiment) -> int:
+    """As `Submission.needed`."""
+    if experiment.run.evaluate_only or not outgoing.sent_in(experiment):
+        return 0
+    has_sum = outgoing.is_sent(experiment, "sums") or outgoing.is_sent(experiment, "masked_sums")
+    # A pretrained classifier is computed from the sum over all sites.
+    return (
+        experiment.workers if has_sum and isinstance(experiment.classifier, Pretrained) else sites_at_start(experiment)
+    )
+
+
+def store(drafts: Sequence[Draft], queue: QueueFolder, index: Index, now: float, days: int) -> list[Submission]:
+    """Number and sign the drafts; the caller commits the index. Raises as `QueueFolder`."""
+    paths = {path for draft in drafts if draft.weights for path in (draft.weights, draft.weights.with_name(MANIFEST))}
+    digests = {path: queue.attach(path.read_bytes()) for path in paths if path.is_file()}
+    submissions = []
+    for number, draft in enumerate(drafts, index.last + 1):
+        experiment = draft.experiment
+        name = f"{experiment.name[:MAX_NAME]}-{number:04d}"
+        plain = yaml_text.parse(degan.settings.dump(experiment)) | {"name": name}
+        for key in allowed.of_site(experiment):
+            block, _, last = key.rpartition(".")
+            del (plain[block] if block else plain)[last]
+        submission = Submission(
+            study=index.study,
+            number=number,
+            name=name,
+            kind=draft.kind,
+            batch=index.last + 1,
+            point=draft.point,
+            overrides=draft.overrides,
+            seats=tuple(seats_of(experiment)),
+            trainers=experiment.workers,
+            needed=_needed(experiment) if draft.kind == TRAIN else 0,
+            settings=yaml_text.dump(plain),
+            submitted=now,
+            expires=now + days * 86_400,
+            version=version_of("degan"),
+            code=queue.attach(msgspec.json.encode(draft.code)) if draft.code else "",
+            weights=digests[draft.weights] if draft.weights else "",
+            manifest=digests.get(draft.weights.with_name(MANIFEST), "") if draft.weights else "",
+        )
+        queue.add(submission)
+        submissions.append(submission)
+    return submissions
+
+
+def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
+    """The overrides with which everybody loads an experiment: the reader's own relay, and the submitted mode.
+
+    Without the latter, an algorithm in the experiment's code would replace the mode. Raises UsageError.
+    """
+    try:
+        plain = degan.settings.parse(submission.settings)
+        mode, has_names = plain["mode"]["name"], all("#" in url for url in plain["peers"])
+    except (KeyError, TypeError):
+        raise UsageError("the settings have no mode.name or no peers") from None
+    peers = [f"{relay_url}#{seat}" if has_names else relay_url for seat in submission.seats]
+    return [f"peers={json.dumps(peers)}", f"mode.name={json.dumps(mode)}"]
+
+
+def load(submission: Submission, code: Code | None, relay_url: str, overrides: Sequence[str] = ()) -> Experiment:
+    """The settings of a submitted experiment; its code is parsed, and not run. Raises UsageError, OSError."""
+    with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
+        file = Path(temporary) / FILE
+        file.write_text(submission.settings, encoding="utf-8")
+        given = code.unpack(Path(temporary), "code") if code else None
+        return degan.settings.load(file, [*fixed_overrides(submission, relay_url), *overrides], code=given)

@@ -1,0 +1,63 @@
+"""The options of the commands for a study's queue. Each `dest` is a parameter of the command's function."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+
+from degan.settings import code_option
+from launch import options
+
+
+def _overrides(parser: ArgumentParser, text: str) -> None:
+    parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=text)
+
+
+def serve(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
+    parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
+    parser.add_argument("--out", metavar="DIR", help="the service's folder; default: runs/STUDY-SITE-service")
+    _overrides(parser, "override a setting of this site, such as device; repeatable")
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument(
+        "--check", dest="is_check", action="store_true", help="write the policy, check data and connection, and exit"
+    )
+    instead.add_argument("--systemd", dest="is_unit", action="store_true", help="print a systemd unit for this command")
+    options.site_data(parser)
+
+
+def submit(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="EXPERIMENT", help="experiment file of the study")
+    _overrides(parser, "override a setting; repeatable")
+    parser.add_argument(
+        "--grid",
+        dest="grids",
+        metavar="a.b=1,2",
+        action="append",
+        default=[],
+        help="a setting and its values, or a range such as 1..5; repeatable",
+    )
+    code_option.add_options(parser, "custom code, which each site approves; default: that of the invitations")
+    parser.add_argument(
+        "--days", metavar="N", type=int, default=30, help="days within which the sites may begin it; default: 30"
+    )
+
+
+def approve(parser: ArgumentParser) -> None:
+    parser.add_argument("target", metavar="SERVICE", help="the service's folder, or its invitation")
+    parser.add_argument(
+        "which", metavar="NUMBER|DIGEST", nargs="?", help="an experiment, or its code; without it, show all that wait"
+    )
+    parser.add_argument("--decline", dest="is_declined", action="store_true", help="decline it instead")
+
+
+def stop(parser: ArgumentParser) -> None:
+    parser.add_argument("target", metavar="RUN", help="a run folder, a study file, or an experiment file with URLs")
+    parser.add_argument(
+        "--experiment",
+        dest="numbers",
+        metavar="N",
+        type=int,
+        action="append",
+        default=[],
+        help="a submitted experiment of the study; repeatable; default: the running one",
+    )

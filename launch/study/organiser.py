@@ -1,0 +1,362 @@
+"""The organiser's side of a study's queue: `degan submit`, `degan stop`, and the state of each experiment."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import redis
+
+import degan.settings
+from degan.errors import UsageError
+from degan.settings import Experiment
+from degan.settings.peers_wording import in_degans_words
+from degan.storage.runs.provenance import seats_of
+from degan.utils.atomic import write_whole
+from degan.utils.logs import Log
+from launch.status import commands
+from launch.study import drafts, invitation, study_folder
+from launch.study.kinds import TRAIN
+from launch.study.queue_folder import QueueFolder
+from launch.study.relay_queue import OUT, RelayQueue, SiteState, States
+from launch.study.study_code import Code
+from launch.study.study_folder import Inputs, using
+from launch.study.submission import Index, InvalidRecordError, Submission, verified
+from launch.sweep.grid import Cell, cells
+
+MAX_GRID = 1000
+# How long `submit` waits for the relay to save the queue.
+SAVE_TIMEOUT_S = 15.0
+POLL_S = 0.1
+
+
+class Progress(NamedTuple):
+    """The state of one experiment.
+
+    Attributes:
+        state: queued, running, finished, failed, blocked (too few sites can still take part), stopped or expired.
+        detail: what it waits for, or why it cannot run; may be empty.
+    """
+
+    submission: Submission
+    state: str
+    detail: str
+    sites: dict[str, SiteState]
+
+    @property
+    def is_over(self) -> bool:
+        return self.state not in ("queued", "running")
+
+
+class Overview(NamedTuple):
+    """The queue.
+
+    Attributes:
+        online: the seats whose service is connected.
+        why: why the relay does not answer, or "". The states are then the last known ones.
+    """
+
+    experiments: list[Progress]
+    online: frozenset[str]
+    why: str = ""
+
+
+# --- commands -------------------------------------------------------------------------------------------
+
+
+def submit_command(
+    file: str,
+    overrides: Sequence[str],
+    grids: Sequence[str],
+    code: str | None,
+    days: int,
+    log: Log,
+    script_words: Sequence[str] = (),
+) -> int:
+    """`degan submit`. Raises as `submit`."""
+    submit(file, log, overrides, grids, code, script_words, days)
+    log.log(f"follow the queue with: python -m launch status {file}")
+    return 0
+
+
+def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
+    """`degan stop`: these experiments of a study, else its running ones, else the workers of a run.
+
+    Raises:
+        UsageError: there is no such experiment, or nothing to stop.
+    """
+    if not numbers and submissions(target):
+        experiments = overview(target).experiments
+        numbers = [one.submission.number for one in experiments if one.state == "running"]
+        if not numbers and (queued := [str(one.submission.number) for one in experiments if not one.is_over]):
+            raise UsageError(f"no experiment is running; name a queued one ({', '.join(queued)}) with --experiment N")
+    if not numbers:
+        return commands.stop(target, log)
+    for number in numbers:
+        submission(target, number)
+    for number in numbers:
+        stop(target, number)
+        log.log(f"experiment {number} is stopped: its sites save after their present round, and the queue continues")
+    return 0
+
+
+def submit(
+    file: str,
+    log: Log,
+    overrides: Sequence[str] = (),
+    grid: Sequence[str] = (),
+    code: str | None = None,
+    script_words: Sequence[str] = (),
+    days: int = 30,
+    kind: str = TRAIN,
+) -> list[Submission]:
+    """Sign an experiment for each point of the grid, and append all of them or none to the queue.
+
+    Args:
+        code: as given to `--code`; None for the code of the invitations, if any.
+        days: for how long sites may begin them.
+
+    Raises:
+        UsageError: an experiment is invalid or names something at a site, or the relay does not answer.
+    """
+    if not 1 <= days <= study_folder.DAYS:
+        raise UsageError(f"--days {days}: expected 1 to {study_folder.DAYS}")
+    points = cells(grid) if grid else [Cell("", ())]
+    if len(points) > MAX_GRID:
+        raise UsageError(f"--grid: expected at most {MAX_GRID:,} experiments, found {len(points):,}; list fewer values")
+    study = _Study(file)
+    custom = Code.of(code, script_words) if code else study.code
+    planned = drafts.drafts_of(file, study.settings, custom, overrides, points, kind, log)
+
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with using(study.folder):
+            added = drafts.store(planned, study.queue, index, time.time(), days)
+            study.queue.commit(msgspec.structs.replace(index, last=added[-1].number))
+        for one in added:
+            log.log(f"experiment {one.label} is queued for {', '.join(one.seats)}")
+        study.publish(relay, log)
+        _await_saving(relay, log)
+        online = relay.sites(added[0].seats)[0]
+    if offline := [seat for seat in added[0].seats if seat not in online]:
+        log.log(f"not online: {', '.join(offline)}; a site comes online with python -m launch serve SITE.invite")
+    return added
+
+
+def stop(file: str, number: int) -> None:
+    """End an experiment at all sites, also at those that are away. Raises UsageError."""
+    submission(file, number)
+    study = _Study(file)
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with using(study.folder):
+            study.queue.commit(msgspec.structs.replace(index, stopped=tuple(sorted({*index.stopped, number}))))
+        study.publish(relay)
+
+
+def request_model(file: str, number: int) -> None:
+    """Ask the sites that have finished an experiment to offer its final model again. Raises UsageError."""
+    submission(file, number)
+    study = _Study(file)
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with using(study.folder):
+            study.queue.commit(msgspec.structs.replace(index, wanted=index.wanted | {number: time.time()}))
+        study.publish(relay)
+
+
+# --- reading --------------------------------------------------------------------------------------------
+
+
+def submissions(file: str) -> list[Submission]:
+    """The experiments of the study beside this file, by number; [] if there is no study. Raises UsageError."""
+    if not Path(file).is_file():
+        return []
+    folder = study_folder.folder_of(file, None)
+    with using(folder):
+        return QueueFolder(folder).submissions()
+
+
+def submission(file: str, number: int) -> Submission:
+    """Raises UsageError: there is no such experiment."""
+    known = submissions(file)
+    if not 1 <= number <= len(known):
+        found = f"expected 1 to {len(known)}" if known else f"{file} is not a study with submitted experiments"
+        raise UsageError(f"--experiment {number}: {found}")
+    return known[number - 1]
+
+
+def inputs_of(file: str, number: int) -> Inputs:
+    """The code and the digest of the initial weights of an experiment. Raises UsageError."""
+    return _inputs(file, submission(file, number))
+
+
+def _inputs(file: str, one: Submission) -> Inputs:
+    folder = study_folder.folder_of(file, None)
+    with using(folder):
+        code = msgspec.json.decode(QueueFolder(folder).file(one.code).read_bytes(), type=Code) if one.code else None
+    return Inputs(code, one.weights)
+
+
+def settings_of(file: str, number: int) -> Experiment:
+    """An experiment as the sites have it, at the study's present relay. Raises UsageError."""
+    one = submission(file, number)
+    inputs = _inputs(file, one)
+    plain = degan.settings.parse(one.settings)
+    digest = invitation.inputs_digest(inputs.code, inputs.weights, plain["data"]["batch_size"])
+    overrides = [f"security.study={one.study}", f"security.inputs={json.dumps(digest)}"]
+    overrides += ["run.baseline=true"] if plain["run"]["share_verdict"] else []
+    return drafts.load(one, inputs.code, _Study(file).relay_url, overrides)
+
+
+def overview(file: str) -> Overview:
+    """The state of each experiment. It also restores a queue that the relay has lost. Raises UsageError."""
+    study = _Study(file)
+    known = submissions(file)
+    seats = sorted({*seats_of(study.settings), *(seat for one in known for seat in one.seats)})
+    states: dict[str, dict[int, SiteState]] = {}
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        states = msgspec.json.decode(study.queue.states_file.read_bytes(), type=dict[str, dict[int, SiteState]])
+
+    online: dict[str, str] = {}
+    why = ""
+    try:
+        with study.connected() as relay:
+            with using(study.folder):
+                is_outdated = known and relay.index() != study.queue.signed_index()
+            if is_outdated:
+                with study.queue.locked():
+                    study.checked_index(relay)
+                    study.publish(relay)
+            online, newest = relay.sites(seats)
+        if states | newest != states:
+            states |= newest
+            with contextlib.suppress(OSError):
+                write_whole(study.queue.states_file, msgspec.json.encode(states))
+    except UsageError as error:
+        why = str(error)
+
+    with using(study.folder):
+        index = study.queue.index()
+    stopped = index.stopped if index else ()
+    experiments = [progress(one, states, online, one.number in stopped, time.time()) for one in known]
+    return Overview(experiments, frozenset(online), why)
+
+
+def progress(one: Submission, states: States, online: Mapping[str, str], is_stopped: bool, now: float) -> Progress:
+    """An experiment's state, from those of its sites."""
+    sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
+    for seat, site in sites.items():
+        if seat not in online and site.state in ("unseen", "accepted", "running"):
+            sites[seat] = SiteState("unseen" if site.state == "unseen" else "accepted", "offline")
+    found = {site.state for site in sites.values()}
+    trainers = one.seats[: one.trainers] if one.needed else one.seats
+    out = [seat for seat in trainers if sites[seat].state in OUT]
+
+    if "running" in found:
+        return Progress(one, "running", "", sites)
+    is_pending = any(sites[seat].state in ("unseen", "accepted") for seat in one.seats if seat in online)
+    if "finished" in found:
+        return Progress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
+    if is_stopped:
+        return Progress(one, "stopped", "", sites)
+    if now >= one.expires or "expired" in found and len(out) == len(trainers):
+        return Progress(one, "expired", "submit it again", sites)
+
+    needed = max(1, one.needed)
+    if len(trainers) - len(out) < needed:
+        causes = ", ".join(f"{seat} {sites[seat].state}" for seat in out)
+        others = [seat for seat in one.seats if seat not in out]
+        fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
+        detail = f"needs {needed} of {len(trainers)} sites; {causes}{fix if len(others) > 1 else ''}"
+        return Progress(one, "failed" if "failed" in found else "blocked", detail, sites)
+    ready = sum(sites[seat].state == "accepted" and seat in online for seat in trainers)
+    return Progress(one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites)
+
+
+# --- the relay ------------------------------------------------------------------------------------------
+
+
+class _Study:
+    """A study's file, folder and relay. Raises UsageError: the folder is missing or damaged."""
+
+    def __init__(self, file: str):
+        self._file = file
+        self.folder = study_folder.folder_of(file, None)
+        self.queue = QueueFolder(self.folder)
+        self.code = study_folder.inputs_of(self.folder, file).code
+        self.settings = study_folder.load(file, self.code)
+        study_folder.read_passwords(self.folder, file)
+        self.relay_url = drafts.relay_of(self.settings)
+
+    @contextlib.contextmanager
+    def connected(self) -> Iterator[RelayQueue]:
+        """Raises UsageError: the relay does not answer."""
+        with using(self.folder):
+            relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
+        try:
+            try:
+                relay.index()
+            except redis.exceptions.NoPermissionError:
+                # The relay's users date from a degan without a queue.
+                self._update_users(Log())
+            yield relay
+        except redis.RedisError as error:
+            with in_degans_words(is_leader=True):
+                raise UsageError(f"the relay does not answer: {relay.explain(error)}") from None
+        finally:
+            relay.close()
+
+    def checked_index(self, relay: RelayQueue) -> Index:
+        """The folder's index. Raises UsageError: the relay has a newer one, so numbers would be used twice."""
+        identity = study_folder.identity_of(self.folder)
+        with using(self.folder):
+            index, public_key = self.queue.index() or Index(identity), self.queue.public_key()
+        with contextlib.suppress(InvalidRecordError):
+            theirs = verified(relay.index() or b"", Index, public_key, identity)
+            if theirs.serial >= index.serial and theirs != index:
+                raise UsageError(
+                    f"the relay has {theirs.last} experiments from another copy of {self.folder}, and this copy has "
+                    f"{index.last}; use only the newest copy"
+                )
+        return index
+
+    def publish(self, relay: RelayQueue, log: Log | None = None) -> None:
+        """Bring the relay's users and queue up to date with the folder. Raises UsageError."""
+        later = f"the change is saved, and python -m launch status {self._file} sends it"
+        try:
+            self._update_users(log or Log())
+        except UsageError as error:
+            raise UsageError(f"{error}; {later}") from None
+        with using(self.folder):
+            index, signed_index, known = self.queue.index(), self.queue.signed_index(), self.queue.submissions()
+            assert index is not None and signed_index is not None, "an experiment has been submitted"
+            current = [one for one in known if one.expires > time.time() and one.number not in index.stopped]
+            digests = {digest for one in current for digest in (one.code, one.weights, one.manifest) if digest}
+            signed = {one.number: self.queue.signed(one.number) for one in known}
+            try:
+                relay.publish(signed_index, signed, map(self.queue.file, sorted(digests)))
+            except redis.RedisError as error:
+                raise UsageError(f"the relay has not taken the queue: {relay.explain(error)}; {later}") from None
+
+    def _update_users(self, log: Log) -> None:
+        passwords = study_folder.read_passwords(self.folder, self._file)
+        users = study_folder.save(self.settings, self.folder, passwords, log)
+        study_folder.tell_relay(self.settings, self.folder, passwords, users)
+
+
+def _await_saving(relay: RelayQueue, log: Log) -> None:
+    deadline = time.monotonic() + SAVE_TIMEOUT_S
+    while not relay.is_saved():
+        if time.monotonic() >= deadline:
+            log.warn(
+                "warning: the relay has not saved the queue, so it is lost at a restart until your next `degan "
+                "status`; check the relay's disk, and that it runs this version of degan"
+            )
+            return
+        time.sleep(POLL_S)

@@ -1,0 +1,179 @@
+"""A site's policy: what its service may run without asking, and the protection that no experiment may weaken."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from degan.errors import UsageError
+from degan.settings import Experiment, parse
+from degan.settings.schema.base import Natural, Positive, Settings, Weight
+from degan.settings.schema.privacy import LEAST_SITES, Epsilon
+from degan.settings.validation import converted
+from degan.storage.runs import outgoing
+from degan.utils import text_files
+from degan.utils.atomic import PRIVATE, write_whole
+
+MAX_BYTES = 2**18
+# What a kind of `outgoing.KINDS` may carry besides a classifier, and a site accepts separately.
+CONTENTS = {
+    "generator": "a generator, which can reproduce training images",
+    "class_shares": "the share of each class in its batches",
+    "class_means": "one blurred mean image of each class",
+}
+
+
+class Policy(Settings, frozen=True):
+    """The content of policy.yaml; `COMMENTS` explains each key."""
+
+    data: tuple[str, ...] = ("folder",)
+    send: tuple[str, ...] = ()
+    code: tuple[str, ...] = ()
+    approve_each: bool = False
+    approved: tuple[Positive, ...] = ()
+    declined: tuple[Positive, ...] = ()
+    stats: Literal["site", "sum", "none"] | None = None
+    min_count: Annotated[int, msgspec.Meta(ge=3)] = 10
+    min_patients: Natural = 0
+    min_sites: Positive = 2
+    secure_sum: Annotated[int, msgspec.Meta(ge=LEAST_SITES)] | None = None
+    epsilon: Epsilon | None = None
+    delta: Annotated[float, msgspec.Meta(gt=0, le=0.01)] = 1e-5
+    colluders: Positive | None = None
+    budget: Epsilon | None = None
+    keep_result_h: Weight = 72.0
+    require: dict[str, Any] = {}
+
+    @property
+    def stats_shared(self) -> str:
+        """`stats`; by default no more than the site's protection in training reveals."""
+        if self.epsilon is not None or self.budget is not None or "mode.noise" in self.require:
+            return self.stats or "none"
+        return self.stats or ("site" if self.secure_sum is None else "sum")
+
+
+COMMENTS = {
+    "data": "the values of data.name that an experiment may read without approved code",
+    "send": "the kinds of data that may leave; any other needs approval",
+    "code": "the digests of approved code",
+    "approve_each": "whether every experiment needs approval",
+    "approved": "the experiments approved under approve_each",
+    "declined": "the experiments that the operator has declined",
+    "stats": "for degan stats: site, sum or none; null means none with noise, sum with secure_sum, else site",
+    "min_count": "degan stats suppresses smaller counts",
+    "min_patients": "the least number of patients, or else of images, on which this site trains or tests",
+    "min_sites": "the least number of sites with which training begins",
+    "secure_sum": "the least number of sites in a secure sum; null needs none",
+    "epsilon": "the largest epsilon of one experiment; null allows training without noise",
+    "delta": "the largest delta",
+    "colluders": "the least privacy.colluders; null means that this site adds the full noise itself",
+    "budget": "the epsilon of all experiments together; null means that of one experiment",
+    "keep_result_h": "the most hours for which the relay may keep a model",
+    "require": "settings that must have these values",
+}
+
+
+def of_invitation(experiment: Experiment) -> Policy:
+    """The policy that allows what `degan join` would do with these settings, except running code."""
+    privacy = experiment.privacy
+    secure_sum = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else None
+    # No ledger adds up the noise of gossip over experiments.
+    has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
+    required = ["keep_local"] * bool(experiment.keep_local) + ["mode.noise"] * has_gossip_noise
+    return Policy(
+        data=(experiment.data.name,) if experiment.data.name != "own" else (),
+        send=tuple(data_sent(experiment)),
+        approve_each=has_gossip_noise,
+        min_sites=min(2, sites_at_start(experiment)),
+        secure_sum=secure_sum,
+        epsilon=privacy.epsilon,
+        delta=privacy.delta,
+        colluders=privacy.colluders,
+        budget=privacy.epsilon,
+        keep_result_h=experiment.bus.keep_result_h,
+        require={key: _value_of(experiment, key) for key in required},
+    )
+
+
+def data_sent(experiment: Experiment) -> dict[str, str]:
+    """By name, a description of each kind of data that a site of this experiment sends, without control messages."""
+    kinds = [kind for kind in outgoing.sent_in(experiment) if kind.with_noise is not outgoing.WithNoise.PUBLIC]
+    carried = {
+        "generator": experiment.model is not None,
+        "class_shares": experiment.tracks_classes,
+        "class_means": experiment.tracks_means,
+    }
+    contents = {name: CONTENTS[name] for name, is_carried in carried.items() if is_carried and kinds}
+    return {kind.names[0]: kind.words(experiment) for kind in kinds} | contents
+
+
+def sites_at_start(experiment: Experiment) -> int:
+    """The least number of training sites with which an experiment begins."""
+    return experiment.bus.begin_with or experiment.workers
+
+
+def objections(policy: Policy, experiment: Experiment) -> Iterator[str]:
+    """Each way in which an experiment that trains would weaken the site's protection."""
+    privacy = experiment.privacy
+    terms = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else 0
+    if (sites := terms or sites_at_start(experiment)) < policy.min_sites:
+        yield f"min_sites is {policy.min_sites}, and the experiment may begin with {sites}"
+    if policy.secure_sum is not None and terms < policy.secure_sum:
+        yield f"secure_sum is {policy.secure_sum}, and the experiment has {terms or 'none'}"
+
+    for key, limit in (("epsilon", policy.epsilon), ("budget", policy.budget)):
+        # Training without noise would exceed any budget.
+        if limit is not None and (privacy.epsilon is None or privacy.epsilon > limit):
+            yield f"{key} is {limit:g}, and the experiment has privacy.epsilon {privacy.epsilon or 'null'}"
+    if experiment.has_epsilon and privacy.delta > policy.delta:
+        yield f"delta is {policy.delta:g}, and the experiment has {privacy.delta:g}"
+    needs_noise = policy.epsilon is not None or policy.budget is not None
+    if needs_noise and privacy.colluders is not None and not 0 < (policy.colluders or 0) <= privacy.colluders:
+        yield f"colluders is {policy.colluders or 'null'}, and the experiment has {privacy.colluders}"
+
+    if experiment.bus.keep_result_h > policy.keep_result_h:
+        yield f"keep_result_h is {policy.keep_result_h:g}, and the experiment has {experiment.bus.keep_result_h:g}"
+    for key, required in policy.require.items():
+        if (found := _value_of(experiment, key)) != required:
+            yield f"it requires {key}: {json.dumps(required)}, and the experiment has {json.dumps(found)}"
+
+
+def _value_of(experiment: Experiment, key: str) -> Any:
+    """A setting or a block as plain values; None if the experiment has none of this name."""
+    value = json.loads(msgspec.json.encode(experiment))
+    for part in key.split("."):
+        value = value.get(part) if isinstance(value, dict) else None
+    return value
+
+
+def read(path: Path) -> Policy:
+    """Raises UsageError: the file is missing or invalid."""
+    data = parse(text_files.read(path, str(path), MAX_BYTES), str(path))
+    if not isinstance(data, dict):
+        raise UsageError(f"{path}: expected lines such as min_sites: 2; correct it, or delete it and restart")
+    try:
+        policy = converted(data, Policy)
+    except UsageError as error:
+        raise UsageError(f"{path}: {error}") from None
+    if unknown := [name for name in policy.send if name not in outgoing.BY_NAME and name not in CONTENTS]:
+        raise UsageError(f"{path}: send: {unknown[0]!r} is not a kind of outgoing data; correct or remove it")
+    return policy
+
+
+def as_text(policy: Policy) -> str:
+    lines = ["# This site's policy. The service reads changes at once; `degan approve` rewrites this file."]
+    for key, value in msgspec.to_builtins(policy).items():
+        lines += [f"# {COMMENTS[key]}", f"{key}: {json.dumps(value, ensure_ascii=False)}"]
+    return "\n".join(lines) + "\n"
+
+
+def write(path: Path, policy: Policy) -> None:
+    """Raises UsageError."""
+    try:
+        write_whole(path, as_text(policy), mode=PRIVATE)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror or error}; make room, or make it writable") from None

@@ -1,0 +1,1 @@
+"""A site's service: `degan serve` runs the study's experiments that the site's policy allows."""

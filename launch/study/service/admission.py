@@ -1,0 +1,255 @@
+"""Whether a site may run an experiment, and with which command. Nothing here imports or runs the experiment's code.
+
+The checks come in this order: the version and the kind, the allow-list on the organiser's settings, the policy on the
+settings with the site's own, the code's packages, and last the operator's approval. So the operator is never asked
+about an experiment that could not run.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import json
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+import degan.settings
+from degan.errors import UsageError
+from degan.settings import Experiment
+from degan.settings.schema.models import AnyOwn
+from degan.storage.runs.environment import version_of
+from degan.storage.runs.provenance import seats_of
+from degan.utils import service_terms
+from degan.utils.atomic import write_whole
+from degan.utils.command_names import INVITED
+from launch.study import allowed, drafts, seat
+from launch.study.invitation import Invitation
+from launch.study.kinds import KINDS
+from launch.study.policy import Policy, data_sent, objections
+from launch.study.service.folder import Request, ServiceFolder
+from launch.study.study_code import Code
+from launch.study.submission import Submission, sha256
+
+# Returns the parts of the attached file with this SHA-256.
+Fetch = Callable[[str], Iterable[bytes]]
+
+
+class DeclinedError(Exception):
+    """The site does not run an experiment.
+
+    Args:
+        reason: for the organiser; it must not depend on the site's files.
+        cause: for the site's log.
+    """
+
+    def __init__(self, reason: str, cause: str = ""):
+        super().__init__(reason)
+        self.reason = reason
+        self.cause = cause
+
+
+class Site(NamedTuple):
+    """What a site brings to every experiment.
+
+    Attributes:
+        settings: those of its invitation.
+        overrides: its own settings: those of the invitation's `data` that each site chooses, then its options.
+        secrets: the folder with its credentials.
+    """
+
+    invited: Invitation
+    settings: Experiment
+    folder: ServiceFolder
+    secrets: Path
+    root: str | None
+    overrides: Sequence[str]
+
+
+class Job(NamedTuple):
+    """The process that runs an experiment: `python -m MODULE ARGUMENTS`, with more variables in its environment."""
+
+    module: str
+    arguments: list[str]
+    environment: dict[str, str]
+    is_script: bool
+
+
+def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> Job | Request:
+    """The job that the policy allows, or what the operator must approve first.
+
+    Raises:
+        DeclinedError: the policy forbids the experiment, or this site cannot run it.
+        OSError: the site's folder cannot be written.
+    """
+    _check_version(submission)
+    kind = KINDS[submission.kind]
+    if submission.number in policy.declined:
+        raise DeclinedError("its operator has declined it")
+    if kind.objection is not None and (objection := kind.objection(policy)):
+        raise DeclinedError(f"its policy: {objection}")
+
+    code = (
+        read_code(_attachment(site.folder.code(submission.code), submission.code, fetch)) if submission.code else None
+    )
+    submitted = _submitted_settings(site, submission, code)
+    if submitted.data.name not in (*policy.data, "own"):
+        raise DeclinedError(f"its policy: data does not list {submitted.data.name}")
+
+    worker = submission.seats.index(site.invited.site)
+    file = site.folder.settings(submission.number)
+    write_whole(file, submission.settings)
+    overrides = _overrides(site, policy, submission, submitted, code)
+    try:
+        given = code.unpack(site.folder.files, "code") if code else None
+        experiment = degan.settings.load(file, overrides, code=given).at_site(worker)
+    except UsageError as error:
+        raise DeclinedError(
+            "it does not fit the site's own settings; the site's log has the cause", str(error)
+        ) from None
+
+    is_training = kind.objection is None
+    if is_training and (found := list(objections(policy, experiment))):
+        raise DeclinedError(f"its policy: {'; '.join(found)}")
+    if code is not None and (missing := missing_packages(code)):
+        raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it, and the service continues")
+
+    new_kinds = {name: what for name, what in data_sent(experiment).items() if is_training and name not in policy.send}
+    request = msgspec.structs.replace(_code_request(policy, submission, submitted, code), kinds=new_kinds)
+    if request != Request() or policy.approve_each and submission.number not in policy.approved:
+        return request
+
+    if submission.weights:
+        _attachment(site.folder.weights(submission), submission.weights, fetch)
+    if submission.manifest:
+        _attachment(site.folder.weights(submission).with_name(drafts.MANIFEST), submission.manifest, fetch)
+    arguments = seat.worker_arguments(worker, file, site.folder.run(submission.number), overrides, given, experiment)
+    environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
+    if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
+        environment["HF_HUB_OFFLINE"] = "1"
+    return Job(kind.module, arguments + kind.arguments(policy, site.folder.path), environment, experiment.is_script)
+
+
+def _check_version(submission: Submission) -> None:
+    installed = version_of("degan")
+    if _release(submission.version) > _release(installed) > () or submission.kind not in KINDS:
+        raise DeclinedError(f"it needs degan {submission.version}, and the site has {installed}", "upgrade and restart")
+
+
+def _release(version: str | None) -> tuple[int, ...]:
+    """The major and minor number."""
+    return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
+
+
+def _submitted_settings(site: Site, submission: Submission, code: Code | None) -> Experiment:
+    """The organiser's settings, once they have passed the allow-list."""
+    try:
+        experiment = drafts.load(submission, code, drafts.relay_of(site.settings))
+    except UsageError as error:
+        versions = f"it was submitted with degan {submission.version}, and the site has {version_of('degan')}"
+        raise DeclinedError(f"the site cannot read its settings or code; {versions}", str(error)) from None
+
+    if keys := allowed.forbidden(experiment):
+        raise DeclinedError(f"no experiment may set {', '.join(keys)}")
+    if (experiment.name, tuple(seats_of(experiment))) != (submission.name, submission.seats):
+        raise DeclinedError("its settings have another name or other seats")
+    has_own_networks = isinstance(experiment.model or experiment.classifier, AnyOwn) or experiment.is_script
+    if code is None and (has_own_networks or experiment.mode.is_own or experiment.data.name == "own"):
+        raise DeclinedError("its settings need code, and none is attached")
+    return experiment
+
+
+def _overrides(
+    site: Site, policy: Policy, submission: Submission, submitted: Experiment, code: Code | None
+) -> list[str]:
+    """All that the site sets. Each experiment is to the site what an invitation is to `degan join`."""
+    invited = msgspec.structs.replace(
+        site.invited, settings=submission.settings, code=code, weights_sha256=submission.weights
+    )
+    overrides = drafts.fixed_overrides(submission, drafts.relay_of(site.settings))
+    overrides += seat.study_overrides(invited, site.secrets, site.root)
+    overrides += [one for one in site.overrides if _applies(one.partition("=")[0].strip(), submitted, site.settings)]
+    if submitted.has_epsilon and policy.budget is not None:
+        overrides.append(seat.override("privacy.budget", policy.budget))
+    if submission.weights:
+        overrides.append(seat.override("init_from", str(site.folder.weights(submission))))
+    return overrides
+
+
+def _applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
+    """Whether one of the site's own settings has a meaning in this experiment."""
+    block = key.partition(".")[0]
+    if key == "data.root":
+        return True
+    if key == "data.batch_size" and not experiment.has_own_batch_size:
+        return False
+    if key == "privacy.identities":
+        return experiment.privacy.has_secure_sum
+    if key == "privacy.tick_s":
+        return experiment.has_epsilon
+    if experiment.is_script:
+        return block not in ("data", "device")
+    return block != "script" and (block != "data" or experiment.data.name in ("folder", invited.data.name))
+
+
+# --- attached files -------------------------------------------------------------------------------------
+
+
+def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
+    """The site's copy of an attached file, which is fetched once."""
+
+    def download(target: Path) -> None:
+        found = hashlib.sha256()
+        with open(target, "wb") as file:
+            for part in fetch(digest):
+                found.update(part)
+                file.write(part)
+        if found.hexdigest() != digest:
+            raise DeclinedError("an attached file is missing or altered at the relay")
+
+    if not path.exists():
+        path.parent.mkdir(exist_ok=True)
+        write_whole(path, download)
+    return path
+
+
+def read_code(path: Path) -> Code:
+    """Raises DeclinedError: it has anything but Python files of one folder."""
+    try:
+        code = msgspec.json.decode(path.read_bytes(), type=Code)
+    except msgspec.DecodeError:
+        raise DeclinedError("its code is malformed") from None
+    is_plain = all(Path(name).name == name and name.isprintable() and name not in ("", "..") for name in code.files)
+    if not code.files or not is_plain or not re.fullmatch(r"(:[\w=,]+)?", code.names):
+        raise DeclinedError("its code names a path")
+    return code
+
+
+def _code_request(policy: Policy, submission: Submission, experiment: Experiment, code: Code | None) -> Request:
+    if code is None:
+        return Request()
+    arguments = {key: json.dumps(value) for key, value in allowed.text_for_code(experiment).items()}
+    digest = sha256(json.dumps([list(code.digests.items()), code.names, sorted(arguments.items())]).encode())
+    return Request() if digest in policy.code else Request(digest, submission.code, arguments)
+
+
+def missing_packages(code: Code) -> list[str]:
+    """The packages that the code imports unconditionally, and that are not installed."""
+    own = {Path(name).stem for name in code.files}
+    imported = {name for content in code.files.values() for name in _imports(ast.parse(content))}
+    importlib.invalidate_caches()
+    # For a top-level name, find_spec imports nothing.
+    return sorted(name for name in imported - own - sys.modules.keys() if importlib.util.find_spec(name) is None)
+
+
+def _imports(module: ast.Module) -> Iterator[str]:
+    for node in module.body:
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0]

@@ -1,0 +1,124 @@
+"""`degan approve`: a site's operator reads, approves or declines what the policy does not allow yet."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from degan.errors import UsageError
+from degan.utils.logs import Log
+from launch.study import invitation, policy, study_code
+from launch.study.service.admission import DeclinedError, read_code
+from launch.study.service.folder import Record, Request, ServiceFolder
+
+MIN_DIGEST = 12
+
+
+def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
+    """Show the open requests, or answer one; returns the exit code.
+
+    Args:
+        target: the service's folder, or its invitation if the service has no `--out`.
+        which: an experiment's number, or the beginning of a digest of code. None only shows.
+
+    Raises:
+        UsageError: there is no such service or request, or the policy cannot be read or written.
+    """
+    path = Path(target)
+    folder = ServiceFolder.of(invitation.read(path), None) if path.is_file() else ServiceFolder(path)
+    records = folder.records()
+    if which is None:
+        if is_declined:
+            raise UsageError("--decline: expected an experiment's number or a digest of code; add it")
+        _show(folder, target, records, log)
+        return 0
+
+    number = _number_of(which, records)
+    record = records[number]
+    # A grid's experiments ask for the same, so one answer holds for all.
+    is_shared = record.request not in (None, Request())
+    alike = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
+    before = policy.read(folder.policy)
+    if is_declined:
+        if record.is_final:
+            raise UsageError(f"experiment {number} is over at this site ({record.state}); there is nothing to decline")
+        policy.write(folder.policy, replace(before, declined=tuple(sorted({*before.declined, *alike}))))
+        log.log(f"declined: {_named(alike)}")
+    elif number in before.declined:
+        policy.write(folder.policy, replace(before, declined=tuple(one for one in before.declined if one != number)))
+        log.log(f"experiment {number} is no longer declined; repeat the command if it then waits for approval")
+    elif (request := record.request) is not None:
+        code = tuple(dict.fromkeys(filter(None, (*before.code, request.digest))))
+        send = tuple(dict.fromkeys((*before.send, *request.kinds)))
+        approved = tuple(sorted({*before.approved, number})) if before.approve_each else before.approved
+        policy.write(folder.policy, replace(before, code=code, send=send, approved=approved))
+        log.log(f"approved: {_named([number] if before.approve_each else alike)}")
+        for what in [f"the code {request.digest}"] * bool(request.digest) + list(request.kinds):
+            log.log(f"{folder.policy} now allows {what}, also in later experiments")
+    else:
+        _retry(folder, number, record, log)
+    return 0
+
+
+def _number_of(which: str, records: dict[int, Record]) -> int:
+    if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
+        return int(which)
+    waiting = {number: record.request for number, record in records.items() if record.request is not None}
+    for number, request in waiting.items():
+        if len(which) >= MIN_DIGEST and request.digest.startswith(which.lower()):
+            return number
+    known = f"waiting: {_named(list(waiting))}" if waiting else "none is waiting"
+    raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
+
+
+def _retry(folder: ServiceFolder, number: int, record: Record, log: Log) -> None:
+    if record.state == "declined" and not record.is_final:
+        raise UsageError(
+            f"experiment {number} is declined, and no approval changes that ({record.reason}); remove the cause, or "
+            f"change {folder.policy}"
+        )
+    if record.state not in ("failed", "missed", "declined", "stopped"):
+        log.log(f"experiment {number} needs no approval: it is {record.state}")
+        return
+    try:
+        folder.retry(number).touch()
+    except OSError as error:
+        raise UsageError(f"cannot write {folder.retry(number)}: {error.strerror or error}; make room there") from None
+    log.log(f"the service tries experiment {number} again")
+
+
+def _show(folder: ServiceFolder, target: str, records: dict[int, Record], log: Log) -> None:
+    waiting = [(number, record.request) for number, record in sorted(records.items()) if record.request is not None]
+    if not waiting:
+        log.show("no experiment is waiting for approval")
+    while waiting:
+        first, request = waiting[0]
+        numbers = [number for number, other in waiting if other == request]
+        waiting = [(number, other) for number, other in waiting if other != request]
+        log.show(f"Waiting: {_named(numbers)}. The settings are in {folder.settings(first)}.")
+        for name, what in request.kinds.items():
+            log.show(f"It would also send `{name}`: {what}.")
+        if request.digest:
+            _show_code(folder, request, log)
+        command = f"python -m launch approve {shlex.quote(target)} {request.digest[:16] or first}"
+        log.show(f"To approve: {command}\nTo decline: {command} --decline")
+
+
+def _show_code(folder: ServiceFolder, request: Request, log: Log) -> None:
+    try:
+        code = read_code(folder.code(request.code))
+        copy = Path(code.unpack(folder.files, "code")).parent
+    except (OSError, DeclinedError) as error:
+        raise UsageError(f"cannot read the code in {folder.files}: {error}; restart the service") from None
+    study_code.show(code, log)
+    if code.names and not code.is_script:
+        log.show(f"degan uses these names of it: {code.names[1:]}")
+    for key, value in request.arguments.items():
+        log.show(f"It gets {key}: {value}")
+    log.show(f"This code is saved in {copy}. It would run with your rights, and could read and send whatever you can.")
+
+
+def _named(numbers: list[int]) -> str:
+    return f"experiment{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers))}"

@@ -1,0 +1,146 @@
+"""The folder of a site's service.
+
+| path | content |
+| --- | --- |
+| policy.yaml | the `Policy` |
+| log.txt | what the service has decided, and so all that it has told the others |
+| NUMBER/ | an experiment's run folder |
+| keys/ | the site's identity for secure sums, and those that it has pinned; shared by all experiments |
+| queue/records.json | a `Record` for each experiment |
+| queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
+| queue/NUMBER.retry | the operator's request to run it again |
+| files/ | attached code and weights |
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from degan.errors import UsageError
+from degan.utils.atomic import write_whole
+from degan.utils.paths import run_folder
+from launch.study.invitation import Invitation
+from launch.study.relay_queue import State
+from launch.study.submission import Submission
+
+
+class Request(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an experiment needs the operator to approve.
+
+    Attributes:
+        digest: of its code, with all free text that the experiment passes to the code; "" if that needs no approval.
+        code: the SHA-256 of that attachment.
+        arguments: that free text by setting.
+        kinds: a description of each kind of data that the policy does not list.
+    """
+
+    digest: str = ""
+    code: str = ""
+    arguments: dict[str, str] = {}
+    kinds: dict[str, str] = {}
+
+
+class Record(msgspec.Struct, omit_defaults=True):
+    """What a site remembers of one experiment.
+
+    Attributes:
+        state, reason: as of `launch.study.relay_queue.SiteState`.
+        is_final: whether only the operator can change the state. Otherwise it follows the policy.
+        has_begun: whether its worker has been started; it then no longer expires.
+        crashes: how often its worker has ended for a reason that may pass.
+        ended: when its worker last ended, in seconds since 1970.
+    """
+
+    state: State = "unseen"
+    reason: str = ""
+    request: Request | None = None
+    is_final: bool = False
+    has_begun: bool = False
+    crashes: int = 0
+    ended: float = 0.0
+
+
+class _Stored(msgspec.Struct):
+    study: str
+    site: str
+    service: str
+    records: dict[int, Record]
+
+
+class ServiceFolder:
+    def __init__(self, path: Path):
+        self.path = path
+        self.policy = path / "policy.yaml"
+        self.keys = path / "keys"
+        self.files = path / "files"
+        self._queue = path / "queue"
+        self._records = self._queue / "records.json"
+
+    @staticmethod
+    def of(invited: Invitation, out: str | None) -> ServiceFolder:
+        return ServiceFolder(run_folder(out, f"{invited.study}-{invited.site}-service").absolute())
+
+    def run(self, number: int) -> Path:
+        return self.path / f"{number:04d}"
+
+    def settings(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.yaml"
+
+    def output(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.txt"
+
+    def code(self, digest: str) -> Path:
+        return self.files / f"{digest}.json"
+
+    def weights(self, submission: Submission) -> Path:
+        return self.files / f"{submission.weights}-{submission.manifest[:16]}" / "model.safetensors"
+
+    def retry(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.retry"
+
+    def retries(self) -> list[int]:
+        return sorted(int(path.stem) for path in self._queue.glob("*.retry") if path.stem.isdecimal())
+
+    def open(self, invited: Invitation, new_id: str) -> str:
+        """Create the folder if it is new; returns the ID of its service.
+
+        Raises:
+            UsageError: it holds something else, or cannot be written.
+        """
+        other = f"{self.path} holds something other than the service of {invited.site} in this study"
+        try:
+            if not self._records.exists():
+                if self.path.exists() and {*self.path.iterdir()} - {self.policy, self._queue}:
+                    raise UsageError(f"{other}; choose another --out")
+                self._queue.mkdir(parents=True, exist_ok=True)
+                write_whole(
+                    self._records, msgspec.json.encode(_Stored(invited.study_identity, invited.site, new_id, {}))
+                )
+            for path in (self.keys, self.files):
+                path.mkdir(exist_ok=True)
+        except OSError as error:
+            raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; choose another --out") from None
+        stored = self._read()
+        if (stored.study, stored.site) != (invited.study_identity, invited.site):
+            raise UsageError(f"{other}; choose another --out")
+        return stored.service
+
+    def records(self) -> dict[int, Record]:
+        """Raises UsageError."""
+        return self._read().records
+
+    def save(self, invited: Invitation, service: str, records: dict[int, Record]) -> None:
+        """Raises OSError."""
+        write_whole(self._records, msgspec.json.encode(_Stored(invited.study_identity, invited.site, service, records)))
+
+    def _read(self) -> _Stored:
+        try:
+            return msgspec.json.decode(self._records.read_bytes(), type=_Stored)
+        except (FileNotFoundError, NotADirectoryError):
+            raise UsageError(
+                f"{self.path} is not the folder of a service; name the --out of `degan serve`, or work where that runs"
+            ) from None
+        except (OSError, msgspec.DecodeError) as error:
+            raise UsageError(f"cannot read {self._records}: {error}; restore it, or choose another --out") from None

@@ -1,0 +1,232 @@
+"""A site's view of the queue: it verifies the organiser's experiments, and keeps the site's decision on each."""
+
+from __future__ import annotations
+
+import errno
+import shlex
+import time
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from degan.errors import UsageError
+from degan.utils.logs import Log
+from launch.study import policy as policies
+from launch.study.policy import Policy
+from launch.study.relay_queue import MAX_REASON, RelayQueue, State
+from launch.study.service.admission import DeclinedError, Job, Site, admit
+from launch.study.service.folder import Record, Request
+from launch.study.submission import Index, InvalidRecordError, Submission, verified, verified_submission
+
+# How often a site tries again what may change by itself: a missing package, a full disk, a damaged record.
+RETRY_S = 30.0
+DISK_FULL = "the site's disk is full"
+
+
+class Inbox:
+    """Methods that take the relay raise redis.RedisError.
+
+    Args:
+        service: the ID of this service.
+        keep_alive: called during long work.
+
+    Attributes:
+        queue: by number, the verified experiments in which this site has a seat.
+    """
+
+    def __init__(self, site: Site, service: str, log: Log, keep_alive: Callable[[], None] = lambda: None):
+        self._site = site
+        self._service = service
+        self._log = log
+        self._keep_alive = keep_alive
+        self.index = Index(site.invited.study_identity)
+        self.queue: dict[int, Submission] = {}
+        self.records = site.folder.records()
+        self._saved = msgspec.json.encode(self.records)
+        self._policy: Policy | None = None
+        self._policy_text: bytes | None = None
+        self._signed_index: bytes | None = None
+        self._verified: set[int] = set()
+        # The experiments to review at the next update.
+        self._due: set[int] = set()
+        self._retried_s = time.monotonic()
+        self._warned: dict[str, str] = {}
+
+        for record in self.records.values():
+            if record.state == "running":
+                record.state = "accepted"
+
+    def update(self, relay: RelayQueue) -> None:
+        """Read new experiments and a changed policy, and decide on all that these concern."""
+        is_retry = time.monotonic() - self._retried_s > RETRY_S
+        if is_retry:
+            self._retried_s = time.monotonic()
+            self._due |= {number for number, record in self.records.items() if record.state == "declined"}
+        if self._read_index(relay) or is_retry or len(self._verified) + self._refused() < self.index.last:
+            self._read_experiments(relay)
+        if self._read_policy():
+            self._due |= self.queue.keys()
+        self._take_retries()
+
+        for number, submission in self.queue.items():
+            record = self.records.setdefault(number, Record())
+            if record.is_final:
+                continue
+            if number in self.index.stopped:
+                self.conclude(number, "stopped", "by the organiser")
+            elif time.time() >= submission.expires and not record.has_begun:
+                day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(submission.expires))
+                self.conclude(number, "expired", f"on {day}, by the site's clock")
+            elif number in self._due:
+                self.review(relay, number)
+        self._due.clear()
+
+    def review(self, relay: RelayQueue, number: int) -> Job | None:
+        """Check an experiment against the present policy; returns its job if it may run."""
+        self._keep_alive()
+        record = self.records[number]
+
+        def fetch(digest: str) -> Iterator[bytes]:
+            for part in relay.file(digest):
+                self._keep_alive()
+                yield part
+
+        def decide(state: State, reason: str = "", cause: str = "", request: Request | None = None) -> None:
+            if not record.is_final:
+                self.note(number, state, reason, cause)
+                record.request = request
+
+        if self._policy is None:
+            decide("waiting", "the site's policy file is invalid")
+            return None
+        try:
+            outcome = admit(self._site, self._policy, self.queue[number], fetch)
+        except DeclinedError as error:
+            decide("declined", error.reason, error.cause)
+        except OSError as error:
+            decide("declined", reason_of(error), f"{error}; the service tries again")
+        except (UsageError, SyntaxError, ValueError, RecursionError) as error:
+            decide("declined", "the site cannot read it; the site's log has the cause", str(error))
+        else:
+            if isinstance(outcome, Job):
+                if record.state not in ("accepted", "running"):
+                    decide("accepted")
+                return outcome
+            command = f"python -m launch approve {shlex.quote(str(self._site.folder.path))}"
+            decide("waiting", _asks_for(outcome), f"to read and approve it: {command}", outcome)
+        return None
+
+    def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
+        """Change an experiment's state, and log that. Only `reason` leaves the site; `cause` is for the log."""
+        record = self.records.setdefault(number, Record())
+        reason = reason[:MAX_REASON]
+        if (record.state, record.reason) == (state, reason):
+            return
+        record.state = state
+        record.reason = reason
+        label = self.queue[number].label if number in self.queue else number
+        line = f"experiment {label}: {state}" + f": {reason}" * bool(reason) + f" ({cause})" * bool(cause)
+        write = self._log.warn if state in ("declined", "failed", "missed") else self._log.log
+        write("".join(filter(str.isprintable, line)))
+
+    def conclude(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
+        """As `note`, for good."""
+        self.note(number, state, reason, cause)
+        self.records[number].is_final = True
+        self.records[number].request = None
+
+    def save(self) -> None:
+        """Write the records if they have changed. After an error the next call tries again."""
+        if (content := msgspec.json.encode(self.records)) != self._saved:
+            try:
+                self._site.folder.save(self._site.invited, self._service, self.records)
+                self._saved = content
+                self.warn_once("disk", "")
+            except OSError as error:
+                self.warn_once("disk", f"cannot write to {self._site.folder.path}: {error.strerror}; make room there")
+
+    def warn_once(self, topic: str, text: str) -> bool:
+        """Log a warning unless it is the last one on this topic; "" clears it. Returns whether the text changed."""
+        if self._warned.get(topic, "") == text:
+            return False
+        self._warned[topic] = text
+        if text:
+            self._log.warn(f"warning: {text}")
+        return True
+
+    def _read_index(self, relay: RelayQueue) -> bool:
+        """Returns whether there is a newer index."""
+        signed = relay.index()
+        if signed is None or signed == self._signed_index:
+            return False
+        self._signed_index = signed
+        try:
+            index = verified(signed, Index, self._site.invited.organiser_key, self.index.study)
+            if index.serial < self.index.serial:
+                raise InvalidRecordError("it is a replay of an older one")
+        except InvalidRecordError as error:
+            self.warn_once("index", f"the relay's list of experiments is ignored: {error}; tell the organiser")
+            return False
+        self.warn_once("index", "")
+        self.index = index
+        return True
+
+    def _refused(self) -> int:
+        return sum(number not in self._verified for number in self.records if number <= self.index.last)
+
+    def _read_experiments(self, relay: RelayQueue) -> None:
+        invited = self._site.invited
+        for number in range(1, self.index.last + 1):
+            if number in self._verified:
+                continue
+            self._keep_alive()
+            try:
+                if (signed := relay.experiment(number)) is None:
+                    raise InvalidRecordError("it is missing at the relay")
+                submission = verified_submission(signed, number, invited.organiser_key, invited.study_identity)
+            except InvalidRecordError as error:
+                # The number stays open for the organiser's own record.
+                if not self.records.get(number, Record()).is_final:
+                    self.note(number, "declined", str(error))
+                continue
+            self._verified.add(number)
+            if invited.site in submission.seats:
+                self.queue = dict(sorted({**self.queue, number: submission}.items()))
+                self._due.add(number)
+
+    def _read_policy(self) -> bool:
+        """Returns whether the file has changed. While it is invalid, nothing runs."""
+        path = self._site.folder.policy
+        try:
+            text = path.read_bytes()
+        except OSError:
+            text = b""
+        if text == self._policy_text:
+            return False
+        self._policy_text = text
+        try:
+            self._policy = policies.read(path)
+            self.warn_once("policy", "")
+        except UsageError as error:
+            self._policy = None
+            self.warn_once("policy", f"no experiment runs until the policy is valid: {error}")
+        return True
+
+    def _take_retries(self) -> None:
+        for number in self._site.folder.retries():
+            if number in self.queue:
+                self._site.folder.retry(number).unlink(missing_ok=True)
+                if self.records.get(number, Record()).state != "running":
+                    self.records[number] = Record(has_begun=self.records.get(number, Record()).has_begun)
+                    self._due.add(number)
+
+
+def reason_of(error: OSError) -> str:
+    """An error of the site's machine, without its paths."""
+    return DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"at the site: {error.strerror or 'an error'}"
+
+
+def _asks_for(request: Request) -> str:
+    asked = [f"the code {request.digest[:16]}"] * bool(request.digest)
+    asked += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
+    return f"for approval of {' and of '.join(asked) or 'this experiment'}"

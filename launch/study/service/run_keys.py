@@ -1,0 +1,53 @@
+"""What a service reads and deletes among its workers' keys at the relay. Functions raise redis.RedisError."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from launch.study.relay_queue import RelayQueue
+from launch.study.submission import Submission
+from peers.bus.redis.authenticate import Authenticator
+from peers.bus.redis.keys import Keys
+
+# The relay keeps the models of this many experiments of a site; of fewer once it is half full.
+KEPT_MODELS = 8
+KEPT_MODELS_WHEN_FULL = 2
+# The small records from which the organiser's report is made.
+KEPT_ALWAYS = (":finished", ":news")
+
+
+def own_phase(relay: RelayQueue, submission: Submission, worker: int) -> tuple[str | None, bool]:
+    """The phase in a worker's lease, or None without one; and whether the worker has marked the run as finished."""
+    keys = Keys(submission.name)
+    value, mark = relay.client.mget([keys.lease(worker), keys.finished(worker)])
+    lease = Authenticator(relay.run_key, keys, lambda line: None).open_lease(worker, value)
+    return lease.phase if lease else None, mark is not None
+
+
+def has_model(relay: RelayQueue, submission: Submission, worker: int) -> bool:
+    """Whether another worker's boards, which hold the result of a finished run, are still at the relay."""
+    own = f"degan:{submission.name}:{worker}:".encode()
+    return any(not key.startswith(own) for key in relay.client.keys(f"degan:{submission.name}:*:board*"))
+
+
+def trim(relay: RelayQueue, ended: Sequence[Submission], seat: str, spared: Mapping[int, object]) -> None:
+    """Delete a site's own streams of experiments that have ended, and all but the newest models.
+
+    Args:
+        ended: the newest first.
+        spared: the experiments whose models stay in any case.
+    """
+    memory = relay.client.info("memory")
+    is_full = 0 < int(memory.get("maxmemory", 0)) < 2 * int(memory.get("used_memory", 0))
+    newest = {one.number for one in ended[: KEPT_MODELS_WHEN_FULL if is_full else KEPT_MODELS]}
+    numbers = {f"degan:{one.name}:{one.seats.index(seat)}": one.number for one in ended}
+
+    unused = []
+    for key in (found.decode(errors="replace") for found in relay.client.keys("degan:*")):
+        number = numbers.get(":".join(key.split(":")[:3]))
+        if number is not None and not key.endswith(KEPT_ALWAYS):
+            is_model = ":board" in key or key.endswith(":incarnation")
+            if not (is_model and (number in newest or number in spared)):
+                unused.append(key)
+    if unused:
+        relay.client.delete(*unused)

@@ -1,0 +1,229 @@
+"""`degan serve`: a site stays online, and runs the study's experiments in turn. It opens no port and loads no torch."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import secrets
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import degan.settings
+from degan.errors import UsageError
+from degan.settings.credentials import access_of
+from degan.settings.loading import FILE, PRIVATE
+from degan.settings.peers_wording import in_degans_words
+from degan.settings.security import USER
+from degan.storage.runs import lock, protection
+from degan.storage.runs.outgoing import disclosure
+from degan.utils.logs import LOG, Log
+from launch import processes
+from launch.hosts import nodes
+from launch.interrupts import Interrupts
+from launch.study import allowed, check, drafts, invitation, policy, relay_queue, seat
+from launch.study.relay_queue import RelayQueue
+from launch.study.service.admission import Site
+from launch.study.service.folder import ServiceFolder
+from launch.study.service.loop import Service
+from launch.study.service.starter import Starter
+
+# Between two turns: with work in the queue, and without.
+ACTIVE_POLL_S = 0.2
+IDLE_POLL_S = 1.0
+# The private settings that the service or the study decides.
+RESERVED = ("peers", "init_from", "bus.on_isolation", "privacy.budget", "run.record", "run.test_sites")
+UNIT = """\
+[Unit]
+Description=degan: the site {site} of the study {study}
+Wants=network-online.target
+After=network-online.target remote-fs.target
+
+[Service]
+User={user}
+WorkingDirectory={folder}
+{environment}ExecStart={command}
+Restart=always
+RestartSec=60
+# Only the service gets SIGTERM. It lets its worker save first.
+KillMode=mixed
+TimeoutStopSec=660
+# A worker that runs out of memory does not end the service.
+OOMPolicy=continue
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=multi-user.target
+"""
+# The variables that a unit takes over. A proxy's may hold a password, and a unit is readable by all.
+UNIT_VARIABLES = ("DEGAN_CACHE", "DEGAN_LEDGER", "CUDA_VISIBLE_DEVICES", "PYTHONPATH")
+
+
+def serve(
+    file: str,
+    root: str | None,
+    out: str | None,
+    overrides: Sequence[str],
+    labels: Sequence[str],
+    is_check: bool,
+    is_unit: bool,
+    log: Log,
+    command_line: Sequence[str],
+) -> int:
+    """Serve until a signal arrives; returns the exit code.
+
+    Args:
+        root: the folder with the site's data.
+        out: the service's folder; None for one with the names of the study and the site.
+        overrides, labels: the site's own settings, as for `degan join`.
+        is_check: only write the policy, and check the data and the connection.
+        is_unit: only print a systemd unit for this command.
+
+    Raises:
+        UsageError: the invitation, a setting, the policy or the folder cannot be used, or the invitation has expired.
+    """
+    invited = invitation.read(Path(file))
+    if not invited.organiser_key:
+        raise UsageError(
+            f"{file} was made by degan {invited.version}, before studies had a queue; ask the organiser for a new "
+            "invitation, or use it with python -m launch join"
+        )
+    folder = ServiceFolder.of(invited, out)
+    files = {**invited.files, USER: relay_queue.user_of(invited.site), FILE: invited.settings}
+    with open_site(invited, file, files, folder, root, [*overrides, *seat.label_overrides(labels)]) as site:
+        if is_unit:
+            arguments = list(command_line[command_line.index("serve") :])
+            arguments.remove("--systemd")
+            log.show(unit(invited, arguments).rstrip("\n"))
+            return 0
+
+        with lock.held(folder.path, log.warn), in_degans_words(is_site=True):
+            service_id = folder.open(invited, secrets.token_hex(8))
+            log.log_to(folder.path / LOG)
+            _introduce(site, is_check, log)
+            if is_check:
+                return _check(site, log)
+
+            access, run_key = access_of(site.settings, invited.worker)
+            assert run_key is not None, "an invitation has the run key"
+            with contextlib.closing(RelayQueue(drafts.relay_of(site.settings), access, run_key)) as relay:
+                _run(Service(site, service_id, relay, Starter(), log), site, files, log)
+    invitation.check_valid(invited, Path(file))
+    return 0
+
+
+@contextlib.contextmanager
+def open_site(
+    invited: invitation.Invitation,
+    file: str,
+    files: dict[str, str],
+    folder: ServiceFolder,
+    root: str | None,
+    own: Sequence[str],
+) -> Iterator[Site]:
+    """The site with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
+    with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
+        home = Path(temporary)
+        nodes.write_secrets(home, files)
+        code = invited.code.unpack(home, "code") if invited.code else None
+        given = seat.study_overrides(invited, home, root)
+        try:
+            settings = degan.settings.load(home / FILE, given, code=code)
+            _check_own_settings(own)
+            with_own = degan.settings.load(home / FILE, [*given, *own], code=code) if not invited.code else settings
+        except UsageError as error:
+            raise UsageError(str(error).replace(str(home / FILE), file)) from None
+        if not root:
+            seat.check_root(with_own)
+        elif not Path(root).expanduser().exists():
+            raise UsageError(f"--root {root}: no such folder; name the folder with this site's data")
+
+        inherited = [
+            seat.override(key, value)
+            for key, value in allowed.of_site(settings).items()
+            if key.startswith("data.") or key in ("device", "privacy.identities")
+        ]
+        yield Site(invited, settings, folder, home, root, [*inherited, *own])
+
+
+def _check_own_settings(overrides: Sequence[str]) -> None:
+    own = {*PRIVATE, "data.batch_size"}
+    for key in (one.partition("=")[0].strip() for one in overrides):
+        if key == "privacy.budget":
+            raise UsageError("--set privacy.budget: a service takes it from its policy; set budget in policy.yaml")
+        is_own = any(key == name or key.startswith(f"{name}.") for name in own)
+        if not is_own or key in RESERVED or key.startswith("security."):
+            raise UsageError(f"--set {key}: the organiser's experiments decide this for all sites; leave it out")
+
+
+def _introduce(site: Site, is_check: bool, log: Log) -> None:
+    """Write the first policy, and say what it allows."""
+    path = site.folder.policy
+    if not path.exists():
+        settings = site.settings.at_site(site.invited.worker)
+        policy.write(path, policy.of_invitation(settings))
+        for line in [*disclosure(settings), *protection.statement(settings)]:
+            log.log(line)
+    own = policy.read(path)
+    stats = {"site": "for this site", "sum": "only as a sum over the sites", "none": "not at all"}[own.stats_shared]
+    log.log(f"{site.invited.site} {'can serve' if is_check else 'serves'} the study {site.invited.study}.")
+    log.log(
+        f"Its policy is {path}. Without approval, an experiment may run no new code, and send only: "
+        f"{', '.join(own.send) or 'control messages'}. Statistics of the data are shared {stats}. The organiser and "
+        "the other sites also see that this service is online, and its state in each experiment."
+    )
+
+
+def _check(site: Site, log: Log) -> int:
+    """The checks of `degan join --check`, with the invitation's experiment."""
+    invited = site.invited
+
+    def dry_run() -> int:
+        if invited.code is not None or invited.weights_sha256:
+            log.log("The data was not read, because that needs the study's code or weights; `degan join --check` can.")
+            return 0
+        overrides = [*seat.study_overrides(invited, site.secrets, site.root), *site.overrides]
+        words = seat.worker_arguments(
+            invited.worker, site.secrets / FILE, site.secrets / "check", overrides, None, site.settings
+        )
+        return processes.start([sys.executable, "-m", "degan.worker", *words, "--dry-run"], None, None).wait()
+
+    return check.run(site.settings, invited.worker, [], "", dry_run, log)
+
+
+def _run(service: Service, site: Site, files: dict[str, str], log: Log) -> None:
+    with Interrupts() as interrupts, contextlib.closing(service):
+        while not interrupts.count and time.time() < site.invited.until:
+            seat.restore_secrets(site.secrets, files)
+            service.turn()
+            has_work = any(record.state in ("accepted", "running") for record in service.inbox.records.values())
+            time.sleep(ACTIVE_POLL_S if has_work or service.run else IDLE_POLL_S)
+
+        if service.run is not None:
+            log.log("the worker saves after its present round; a second signal ends it at once")
+        while service.run is not None and service.run.process.poll() is None:
+            service.stop_worker(is_forced=interrupts.count > 1)
+            time.sleep(processes.POLL_S)
+    log.log("the service has stopped; the same command resumes")
+
+
+def unit(invited: invitation.Invitation, arguments: Sequence[str]) -> str:
+    """A systemd unit that runs `degan ARGUMENTS` as this user, in this folder."""
+    variables = [f"{name}={os.environ[name]}" for name in UNIT_VARIABLES if name in os.environ]
+    return UNIT.format(
+        site=invited.site,
+        study=invited.study,
+        user=getpass.getuser(),
+        folder=str(Path.cwd()).replace("%", "%%"),
+        environment="".join(f"Environment={_quoted(one)}\n" for one in variables),
+        command=" ".join(_quoted(word.replace("$", "$$")) for word in [sys.executable, "-m", "degan", *arguments]),
+    )
+
+
+def _quoted(word: str) -> str:
+    """One word of a unit file."""
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
+    return word if word and all(char.isalnum() or char in "/._-=:," for char in word) else f'"{escaped}"'

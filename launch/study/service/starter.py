@@ -1,0 +1,67 @@
+"""Starts a service's workers: as forks of a server that has torch loaded, while experiments follow each other."""
+
+from __future__ import annotations
+
+import json
+import socket
+import sys
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from launch import processes
+from launch.local import forks
+from launch.study.service.admission import Job
+
+# The fork server ends after this long without a worker, so that an idle site holds no torch.
+LINGER_S = 5.0
+
+
+class Starter:
+    """For the main thread only: a worker dies with the thread that has started it."""
+
+    def __init__(self) -> None:
+        self._server: tuple[processes.Child, forks.Client] | None = None
+        self._used_s = 0.0
+
+    def start(self, job: Job, output: Path) -> processes.Process:
+        """Start a worker. The `pid` of a fork is 0 until the server has reported it. Raises OSError."""
+        self._used_s = time.monotonic()
+        with open(output, "ab") as file:
+            # A script relies on the interpreter's own exit, and only Linux ties a fork's life to its parent.
+            if job.is_script or not sys.platform.startswith("linux"):
+                self.close()
+                environment = processes.environment_for_degan() | job.environment
+                return processes.start(
+                    [sys.executable, "-m", job.module, *job.arguments], file, environment=environment
+                )
+
+            if self._server is None or self._server[0].poll() is not None:
+                self.close()
+                ours, theirs = socket.socketpair()
+                with ours, theirs:
+                    command = [sys.executable, "-m", "degan.worker.process.service_server", str(theirs.fileno())]
+                    self._server = (
+                        processes.start(command, file, passed=[theirs.fileno()]),
+                        forks.Client(Connection(ours.detach())),
+                    )
+        call = forks.Call([json.dumps(job.environment), job.module, *job.arguments], output)
+        return self._server[1].ask([[call]])[0]
+
+    def tend(self, has_worker: bool) -> None:
+        """Call regularly, to end a fork server that is no longer used."""
+        if has_worker:
+            self._used_s = time.monotonic()
+        elif time.monotonic() - self._used_s > LINGER_S:
+            self.close()
+
+    def close(self) -> None:
+        """End the fork server, and with it its fork."""
+        if self._server is not None:
+            server, client = self._server
+            self._server = None
+            processes.kill(server)
+            server.wait()
+            # The client learns from the closed connection that its forks have ended.
+            client.receive()
+            client.close()
