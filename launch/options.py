@@ -322,6 +322,11 @@ def join(parser: ArgumentParser) -> None:
         "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
     )
     parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
+    site_data(parser)
+
+
+def site_data(parser: ArgumentParser) -> None:
+    """The options that say how a site's files are read."""
     for flag, metavar, key, text in (
         ("--label-file", "FILE", "data.label_file", "the file that lists the labels"),
         ("--label-column", "NAME", "data.label_column", "the class column of the label list"),

@@ -20,6 +20,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.training.summed import Summed
 from degan.utils.command_names import INVITED
+from degan.utils.service_terms import absent_workers
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.exchange.exchange import Exchange
@@ -103,7 +104,7 @@ class Meeting(Generic[Pattern]):
             peers=near,
             watch=Watch(bus, settings) if is_awaited or settings.security.study else tuple,
             changed=changed_at_site(settings),
-            absent=bus.with_notice if skips_failed_workers(settings) else tuple,
+            absent=bus.with_notice if skips_failed_workers(settings) else absent_workers,
         )
 
     @property

@@ -25,6 +25,7 @@ from degan.runtime.context import Context
 from degan.runtime.final_model import StopRequestedError
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
+from degan.utils.service_terms import absent_workers
 from peers.bus.door import Bus
 from peers.errors import AbsentError, BusError, MessageError
 from peers.session.meet import Start
@@ -113,6 +114,11 @@ class SumOverSites:
                 raise AbsentError(
                     f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
                     "start all workers, or raise connect_timeout_s"
+                )
+            if self._sees_all and (absent := sorted(set(absent_workers()) - self._terms.keys())):
+                raise AbsentError(
+                    f"the model needs {self._summed.what} of all sites, and worker {absent[0]} is not taking part; "
+                    "submit it with bus.begin_with set to all sites, or without that site in peers.seats"
                 )
             if waited_s > line_s:
                 context.log(f"waiting for {awaited}; training begins when all sites have given theirs")

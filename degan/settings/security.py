@@ -5,6 +5,7 @@
 | ca.crt                 | the certificate authority that `rediss://` trusts, and no other |
 | worker.crt, worker.key | the certificate that this worker presents, and its key |
 | password               | of the Redis user `worker-N` |
+| user                   | the name of that user, if it is another |
 | run.key                | 64 hexadecimal digits that all workers of the run share, for the MACs |
 
 `python -m launch secure` writes them.
@@ -22,6 +23,7 @@ from degan.utils import text_files
 from degan.utils.paths import expand
 
 CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY = "ca.crt", "worker.crt", "worker.key", "password", "run.key"
+USER = "user"
 SECRETS = (KEY, PASSWORD, RUN_KEY)
 # Prefix of the identity given to a study that predates study identities; its older checkpoints name no study.
 STORED_STUDY = "stored-"
@@ -64,7 +66,7 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
         return Secrets(user_of(worker))
     path = expand(folder.replace("{worker}", str(worker)), "security.folder")
     try:
-        found = {name: path / name for name in (CA, CERTIFICATE, *SECRETS) if (path / name).is_file()}
+        found = {name: path / name for name in (CA, CERTIFICATE, USER, *SECRETS) if (path / name).is_file()}
     except (OSError, ValueError) as error:
         raise UsageError(f"security.folder: cannot read {path}: {error}") from None
     if not found:
@@ -75,7 +77,7 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
     if (CERTIFICATE in found) != (KEY in found):
         raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}; both are needed")
     return Secrets(
-        user=user_of(worker),
+        user=_password(found[USER]) if USER in found else user_of(worker),
         password=_password(found[PASSWORD]) if PASSWORD in found else None,
         ca=_name(found, CA),
         certificate=_name(found, CERTIFICATE),

@@ -232,6 +232,7 @@ class Incarnation:
         else:
             setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
             warnings = held_out.check(self.settings, setup.found)
+        site_check.check_patients(setup, self.out)
         for line in [*setup.found.lines(), *warnings]:
             self.console.log(line)
         # A fork has its data from the launcher's preparation, which has looked at the memory for all workers.

@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
 
 from degan.data.dataset_summary import Found
 from degan.data.guesses import as_yaml
 from degan.errors import DataError
+from degan.utils import service_terms
 from degan.utils.command_names import INVITED
+from degan.worker.setup import Setup
 
 
 def conclude(found: Found, log: Callable[[str], None]) -> None:
@@ -25,3 +30,17 @@ def conclude(found: Found, log: Callable[[str], None]) -> None:
         log(f"if the guesses above are right, add to the command: {' '.join(flags)}")
     if found.most_lost:
         raise DataError(found.most_lost)
+
+
+def check_patients(setup: Setup, out: Path) -> None:
+    """Enforce `min_patients` of a site's policy before anything is sent. Without named patients, samples count.
+
+    Raises:
+        DataError: the site has fewer.
+    """
+    if not (least := service_terms.min_patients()):
+        return
+    patients = len(setup.shard) if setup.settings.is_script else len(np.unique(setup.shard.groups))
+    if patients < least:
+        (out / service_terms.TOO_FEW_PATIENTS).touch()
+        raise DataError(f"min_patients: this site's policy needs {least:,}, and it has {patients:,}; lower that")

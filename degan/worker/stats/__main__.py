@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import sys
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -29,6 +28,7 @@ from degan.storage.runs.provenance import seats_of
 from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Refusal, Share, StatsAnswer
 from degan.utils import console
 from degan.utils.atomic import write_whole
+from degan.utils.service_terms import absent_workers
 from degan.worker.console import Console
 from degan.worker.stats.masked_sum import Answers, MaskedSum
 from degan.worker.stats.summarise import summarise
@@ -107,13 +107,6 @@ def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log
     return Keyring(of_sum, worker, 1, Identities(settings, worker, options.site_folder), log)
 
 
-def _absent() -> list[int]:
-    """The workers that the service does not expect."""
-    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
-        return msgspec.json.decode(Path(os.environ["DEGAN_ABSENT"]).read_bytes(), type=list[int])
-    return []
-
-
 def main(argv: Sequence[str]) -> int:
     """Returns the exit code: 0 once this site has answered, also with a refusal."""
     return console.run("degan", lambda: _run(argv))
@@ -149,7 +142,7 @@ def _run(argv: Sequence[str]) -> int:
         try:
             kinds = outgoing.of_statistics(options.share)
             with contextlib.closing(connect.open_briefly(settings, worker, home, kinds)) as gate:
-                answer(settings, worker, RelayBoard(gate, settings, _absent), options, log.log)
+                answer(settings, worker, RelayBoard(gate, settings, absent_workers), options, log.log)
         except PeersError as error:
             raise UsageError(str(error)) from None
     log.record("finished")
