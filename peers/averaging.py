@@ -1,15 +1,15 @@
-"""The front door for a training loop of one's own: workers average their weights, or any floats, without a server.
+"""Decentralised averaging of weights, or of any float array, for a custom training loop.
 
     with Averaging("digits", worker, urls, module=net) as mean:
         while mean.round < 100:
             train_some_steps(net)
             mean.average()
 
-Each worker runs this program with its own number. `urls` has the Redis of every worker, in the same order on all hosts.
-A program without torch gives an array as `values`, and finds the average there.
+Each worker runs this program with its own number. `urls` lists every worker's Redis, in the same order on all hosts. A
+program without torch passes an array as `values`, and reads the average from that attribute.
 
-What always holds: a round waits for the neighbours that live, and no longer than that for one that has died. A worker
-that is started again takes the values and the round of a neighbour, and continues with the others.
+Invariants: a round waits for live neighbours, and for a dead one only until its lease expires. A restarted worker
+copies the values and the round number from a neighbour, and continues with the others.
 """
 
 from __future__ import annotations
@@ -36,42 +36,42 @@ from peers.vectors.tensors import Tensors
 __all__ = ["Access", "Averaging"]
 
 KIND = "values"
-# Those that send every value; the others are for changes, and keep what they drop.
+# The dense codecs. The others are meant for increments, and need error feedback.
 CODECS = ("raw", "float16", "bfloat16", "int8", "int8_zstd")
-# So many rounds are remembered of which there was a checkpoint. Workers that end together differ by one or two.
+# How many checkpointed rounds are remembered. Workers that stop together differ by one or two.
 SAVED = 8
 
 
 class Averaging:
-    """One worker's part in the average of all, or of its neighbours on a graph.
+    """Averages one worker's values with those of all workers, or of its neighbours on a graph.
 
     Args:
-        run: the name of the run, a part of every key in Redis.
-        worker: our number, from 0.
+        run: the name of the run, included in every Redis key.
+        worker: this worker's number, counted from 0.
         urls: each worker's Redis, in worker order; several workers may share one.
-        values: the first values, of any shape; they become float32, and should be the same on all workers.
-        module: in the place of `values` a `torch.nn.Module`, or a list or dict of tensors, on any device. The average
-            is written into its parameters and floating-point buffers.
-        graph, degree: whom each worker averages with; see `peers.vectors.graph`.
-        codec: how the values travel: raw, float16, bfloat16, int8 or int8_zstd.
-        slack: how many rounds behind us a neighbour may be; with 0 every round is one of all.
-        min_peers: with fewer neighbours than this, a round waits until some have come back.
-        timeout_s: how long absent workers are awaited at the start.
-        lease_s: a worker that gives no sign for this time is dead.
-        stall_timeout_s: how long a round waits for a neighbour that lives; longer than the steps between two rounds.
-        access: certificates and a password for every Redis; None for those in `urls` alone.
-        take_over: whether to replace a worker with our number that still runs.
-        resume: the result of `state`, from our checkpoint; the weights of the checkpoint are loaded before.
-        log: called with one line for the user.
+        values: the initial values, of any shape. They are converted to float32, and should be equal on all workers.
+        module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
+            written into its parameters and floating-point buffers.
+        graph, degree: the communication graph; see `peers.vectors.graph`.
+        codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd.
+        slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous.
+        min_peers: a round waits until at least this many neighbours are alive.
+        timeout_s: how long to wait for absent workers at startup.
+        lease_s: a worker that sends no heartbeat for this long counts as dead.
+        stall_timeout_s: how long a round waits for a live neighbour; must exceed the training time between two rounds.
+        access: certificates and a password for every Redis; None to use only the credentials in `urls`.
+        take_over: whether to replace a running worker that has the same number.
+        resume: the result of `state`, from this worker's checkpoint. Load the checkpoint's weights first.
+        log: receives each log line.
 
     Attributes:
-        values: float32, of the shape of the first ones; change them, or assign new ones, between two rounds. With a
-            module a flat copy of its newest average.
-        round: how many rounds have passed, also before this worker came.
-        peers: the other workers whose values are in the newest average.
+        values: float32, in the shape of the initial values. Modify or reassign it between rounds. With a module, it is
+            a flat copy of the latest average.
+        round: the number of completed rounds, including those before this worker joined.
+        peers: the other workers that contributed to the latest average.
 
     Raises:
-        SetupError, BusError: the others did not come, run with other arguments, or a Redis does not answer.
+        SetupError, BusError: the other workers are absent or use different arguments, or a Redis is unreachable.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Averaging:
         log: Callable[[str], None] = print,
     ):
         if isinstance(urls, str):
-            # The text does not repeat it, because it may have a password.
+            # The message omits the value, which may contain a password.
             raise SetupError("`urls` must be a list with each worker's Redis URL, not a single string")
         if worker not in range(len(urls)):
             raise SetupError(f"worker {worker!r}: there are {len(urls)} workers, from 0 on")
@@ -161,7 +161,7 @@ class Averaging:
             opened.callback(self._neighbours.close)
             meeting.claim(self._saved)
             start = meeting.meet(self._saved, {})
-            # A worker that joins the others has no step of its own, and takes over theirs.
+            # A worker that joins a running group has no step of its own, and adopts the group's.
             self.round = self._neighbours.start(start, start.step, {KIND: self.values.size}, self._load)
             if start.kind == "together" and self._saved and self.round < self._saved[-1]:
                 log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
@@ -175,13 +175,13 @@ class Averaging:
         self._take(vectors[KIND])
 
     def _take(self, average: np.ndarray) -> None:
-        """Make float32 (size,) our values."""
+        """Store `average`, float32 (size,), in `values` and in the module."""
         self.values = average.reshape(self.values.shape)
         if self._tensors is not None:
             self._tensors.write(average)
 
     def average(self) -> np.ndarray:
-        """One round: our values become the weighted average of ours and the neighbours', and are returned.
+        """Run one round: replace `values` by the weighted average with the neighbours, and return it.
 
         Raises:
             PeersError: this worker cannot continue.
@@ -200,9 +200,9 @@ class Averaging:
         return self.values
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint, beside the weights: a small dict of numbers, which JSON and `torch.save` can keep.
+        """Return the state to save beside the weights: a small dict that JSON and `torch.save` can serialise.
 
-        All workers, started again with `resume`, continue in the newest round of which all have a checkpoint.
+        When all workers restart with `resume`, they continue from the latest round for which all have a checkpoint.
         """
         if self.round not in self._saved:
             self._saved = [*self._saved, self.round][-SAVED:]
@@ -210,19 +210,19 @@ class Averaging:
 
     @property
     def sent_bytes(self) -> int:
-        """How many bytes this worker has sent since its start."""
+        """Total bytes sent since this worker started."""
         return self._bus.sent_bytes
 
     @property
     def received_bytes(self) -> int:
-        """How many bytes this worker has received since its start."""
+        """Total bytes received since this worker started."""
         return self._bus.received_bytes
 
     def __enter__(self) -> Averaging:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Leave; after the last round the neighbours can still read our last values."""
+        """Leave the run. The neighbours can still read this worker's final values."""
         with self._opened:
             if kind is None:
                 self._lease.leaving()
@@ -230,7 +230,7 @@ class Averaging:
 
 
 def _array_of(values: Any) -> np.ndarray:
-    """A copy of the first values, as float32."""
+    """Return a float32 copy of the initial values."""
     try:
         array = np.array(values, np.float32)
     except (TypeError, ValueError, RuntimeError) as error:
@@ -243,7 +243,7 @@ def _array_of(values: Any) -> np.ndarray:
 
 
 def _rounds_of(state: Mapping[str, Any] | None) -> list[int]:
-    """The rounds of our checkpoints, ascending; none for a beginning."""
+    """Return the checkpointed rounds in ascending order; empty for a fresh start."""
     if state is None:
         return []
     rounds = state.get("rounds") if isinstance(state, Mapping) else None

@@ -1,16 +1,16 @@
-"""The errors between workers; the type says who has to act.
+"""The exceptions of this package. The type shows who must act.
 
 PeersError
-├── SetupError              a person: one clear line, exit code 2
-│   ├── UnreachableError    no Redis that can serve the run answers at that address
+├── SetupError              the user: one clear line, exit code 2
+│   ├── UnreachableError    no usable Redis responds at an address
 │   ├── DuplicateError      this worker number is already running
-│   ├── DisagreementError   two workers were started with different settings, models or versions
-│   ├── GraphError          the settings, or a file, describe no graph that connects all workers
-│   └── AbsentError         a peer did not come in time
-├── MessageError            a peer: it sent something invalid; counted, never fatal
-├── LeaseExpiredError       we: our lease ended while we were away, so the others went on without us
-├── UnseenError             nobody: a server does not show a fact that we only wanted to know
-├── BusError                a Redis that worked and then failed for longer than a lease
+│   ├── DisagreementError   two workers have different settings, models or versions
+│   ├── GraphError          the settings or a file do not describe a connected graph
+│   └── AbsentError         a peer did not start in time
+├── MessageError            a peer: it sent an invalid message; counted, never fatal
+├── LeaseExpiredError       this worker: its lease expired, so the others continued without it
+├── UnseenError             nobody: a server does not provide optional information
+├── BusError                a Redis that worked, and then failed for longer than a lease
 └── StalledError            a live peer that stopped making progress
 """
 
@@ -18,30 +18,30 @@ from peers.wording import fix_for
 
 
 class PeersError(Exception):
-    """Base of everything that this package raises on purpose.
+    """The base class of all exceptions that this package raises deliberately.
 
     Attributes:
-        code: the cause, for programs: that of the class, or for a Redis one of `peers.bus.redis.complaints`, such as
-            `wrong_password`, or the name of the doctor's check that failed. `peers.wording` takes fixes by this code.
+        code: a machine-readable cause: the class's own, a Redis cause from `peers.bus.redis.complaints` such as
+            `wrong_password`, or the name of the failed doctor check. `peers.wording` looks up fixes by this code.
     """
 
     code = "failed"
 
 
 class SetupError(PeersError):
-    """A person must fix something before the workers can train together."""
+    """The user must fix something before the workers can train together."""
 
     code = "setup"
 
 
 class UnreachableError(SetupError):
-    """No Redis that can serve this run answers.
+    """No Redis that can serve this run responds.
 
     Args:
-        address: of the server, without its password.
+        address: the server's address, without its password.
         seen: the cause.
-        fix: what a person has to do.
-        after_s: how long the server was tried; 0 where waiting cannot help.
+        fix: what the user must do.
+        after_s: how long the connection was retried; 0 if retrying cannot help.
     """
 
     def __init__(self, address: str, seen: str, fix: str, after_s: float = 0.0, code: str = "unreachable"):
@@ -57,7 +57,7 @@ class DuplicateError(SetupError):
 
     Args:
         worker: the number.
-        host, pid: of the process that holds it; the host as `peers.session.processes.this_host` writes it.
+        host, pid: the process that holds the number; the host is formatted by `peers.session.processes.this_host`.
     """
 
     code = "duplicate"
@@ -69,30 +69,30 @@ class DuplicateError(SetupError):
 
 
 class DisagreementError(SetupError):
-    """Two workers do not train the same thing; the message names the key that differs."""
+    """Two workers have different experiments. The message names the key that differs."""
 
     code = "disagreement"
 
 
 class GraphError(SetupError):
-    """The settings, or a file, describe no graph that connects all workers; the message says what to change."""
+    """The settings or a file do not describe a graph that connects all workers."""
 
     code = "graph"
 
 
 class AbsentError(SetupError):
-    """A peer did not come in time; the message says where it was expected."""
+    """A peer did not start in time. The message says where it was expected."""
 
     code = "absent"
 
 
 class MessageError(PeersError):
-    """An entry that does not fit the protocol or the layout; refused before anything is allocated.
+    """An entry violates the protocol or the layout. It is rejected before any memory is allocated.
 
     Attributes:
         reason: one word for the counters (`dropped` in stats.jsonl).
-        is_damage: the entry does not bear the checksum of its own bytes: it changed on its way.
-        is_offence: its sender is to blame.
+        is_damage: whether the entry fails its checksum, and so was corrupted in transit.
+        is_offence: whether it counts as a violation by its sender.
     """
 
     code = "invalid_message"
@@ -105,19 +105,19 @@ class MessageError(PeersError):
 
 
 class LeaseExpiredError(PeersError):
-    """Our lease ended while this process, or its Redis, was away; it has to join again as a new incarnation."""
+    """This worker's lease expired while it or its Redis was unavailable. It must rejoin as a new incarnation."""
 
     code = "lease_expired"
 
 
 class UnseenError(PeersError):
-    """A server does not show a fact; the message says why."""
+    """A server does not provide the requested information. The message says why."""
 
     code = "unseen"
 
 
 class BusError(PeersError):
-    """A Redis failed in the middle of a run, for longer than it may."""
+    """A Redis failed during a run, for longer than the timeout allows."""
 
     def __init__(self, message: str = "", code: str | None = None):
         super().__init__(message)
@@ -125,6 +125,6 @@ class BusError(PeersError):
 
 
 class StalledError(PeersError):
-    """A wait passed its deadline; the message names who was awaited and since when."""
+    """A wait exceeded its deadline. The message names the awaited peer and the duration."""
 
     code = "stalled"

@@ -1,4 +1,4 @@
-"""The limits within which a worker deals with its peers; each pattern adds its own."""
+"""The options that all communication patterns share."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Options:
-    """The limits of every pattern. Times in seconds.
+    """The options that all communication patterns share. Times are in seconds.
 
     Attributes:
-        min_peers: with fewer peers that are here, or have finished, this worker waits until they are back.
-        norm_gate, offences: see `peers.vectors.screen.Screen`; 0 for none.
+        min_peers: this worker pauses while fewer peers than this are alive or have finished.
+        norm_gate, offences: see `peers.vectors.screen.Screen`; 0 disables them.
         lease_s: how long a lease lasts without renewal.
-        timeout_s: how long absent workers are awaited at the start.
-        begin_with: with so many workers, this one included, a run begins when `timeout_s` has brought no other one;
-            until there are as many, a worker waits for as long as it takes. None: all of them, within `timeout_s`.
-        stall_timeout_s: how long a live peer may hold a wait up.
-        step_s: how long a step of a peer may take, where that is longer than a lease.
-        finish_timeout_s: how long the end of the others is awaited.
+        timeout_s: how long to wait for absent workers at startup.
+        begin_with: the run starts with this many workers, including this one, once no other has arrived for
+            `timeout_s`. Until there are that many, a worker waits indefinitely. None requires all workers within
+            `timeout_s`.
+        stall_timeout_s: how long a live peer may block a wait.
+        step_s: how long a peer's step may take, if that is longer than a lease.
+        finish_timeout_s: how long to wait for the others to finish.
     """
 
     min_peers: int = 0

@@ -1,4 +1,4 @@
-"""The plain values that travel between the floors of this package."""
+"""The value types that the layers of this package share."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ Buffer = bytes | bytearray | memoryview
 LOG_AFTER_S = 5.0
 # Bounds of the lists in a lease.
 MAX_WORKERS, MAX_STEPS = 1 << 16, 1 << 12
-# A count that another worker has written; checked when it is decoded.
+# A non-negative integer from another worker, validated on decoding.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 Short = Annotated[str, msgspec.Meta(max_length=512)]
 Incarnation = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]{1,64}\Z")]
 
 
 class Slice(NamedTuple):
-    """First and past-last element of a piece of a vector."""
+    """A half-open range of a vector's elements."""
 
     start: int
     stop: int
@@ -33,22 +33,20 @@ class Slice(NamedTuple):
 
 
 class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A worker's own record while it lives; expires when the worker stops renewing it.
+    """A live worker's record, which expires when the worker stops renewing it.
 
     Attributes:
-        incarnation: one life of a worker process.
-        host, pid, birth: the process that wrote the lease; birth tells a reused pid apart.
-        phase: waiting (for all peers), ready (has seen them), joining (a running group), training,
-            leaving.
-        step: the newest step that the worker has finished.
-        since: the step at which the worker began, or joined, its line of training.
-        beat: counts renewals: when it has grown between two looks, the worker is alive.
+        incarnation: one lifetime of a worker process.
+        host, pid, birth: the process that wrote the lease; birth is its start time, which detects pid reuse.
+        phase: waiting (for all peers), ready (has seen them), joining (a running group), training, leaving.
+        step: the latest step that the worker has finished.
+        since: the step at which the worker started or joined its current training history.
+        beat: the number of renewals. If it has grown between two polls, the worker is alive.
         seen: worker -> incarnation of the peers with which the worker started.
         term: the highest term in which the worker has followed a leader, or led; 0 in modes without one.
-        heard: for each worker the time (seconds, its own clock) of its newest renewal that is known here, at first hand
-            or through others; 0 for a worker of which nothing has been heard.
-        common: while the workers meet, the steps of the checkpoints that all the heard workers have; 0 is the
-            beginning.
+        heard: for each worker, the time of its latest known renewal, in seconds on its own clock. It may have been
+            relayed by others; 0 if there is none.
+        common: during the rendezvous, the checkpoint steps that all known workers have; 0 is a fresh start.
         helper: the peer whose state the worker asks for, while it is joining.
     """
 
@@ -69,11 +67,11 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Company(NamedTuple):
-    """The peers of a worker as it has seen them since its incarnation began.
+    """A worker's view of the membership since its incarnation began.
 
     Attributes:
-        live: the peers that are here.
-        lost: the peers that were here and are gone without a goodbye.
+        live: the live peers.
+        lost: the peers that disappeared without a goodbye.
         has_finished: whether a peer has said goodbye after the last round of the run.
     """
 
@@ -83,12 +81,12 @@ class Company(NamedTuple):
 
     @property
     def is_isolated(self) -> bool:
-        """Whether the worker is alone because peers were lost; peers that stopped or finished leave nobody isolated."""
+        """Whether the worker is alone because peers were lost, not because they stopped or finished."""
         return bool(self.lost) and not self.live and not self.has_finished
 
 
 class Entry(NamedTuple):
-    """One stream entry as read, still encoded: its sender, the sender's incarnation, its number in the stream."""
+    """One stream entry as read, still encoded, with its sender's number, incarnation and sequence number."""
 
     sender: int
     incarnation: str
@@ -100,11 +98,11 @@ class Entry(NamedTuple):
 
 
 class Sought(NamedTuple):
-    """A round that is looked for on a peer's board.
+    """A request for a round on a peer's board.
 
     Attributes:
-        incarnation: of the peer.
-        low, high: the newest complete round from `low` to `high` counts; None for no upper bound.
+        incarnation: the peer's incarnation.
+        low, high: the latest complete round from `low` to `high` is returned; `high` None means no upper bound.
         board: the name of the board; empty for the board that every peer reads.
     """
 
@@ -118,7 +116,7 @@ class Posted(NamedTuple):
     """A complete round as read from a board, still encoded.
 
     Attributes:
-        round: its number; above the sought range where the board has only later rounds.
+        round: its number; above the requested range if the board has only later rounds.
         entries: in order; None for a round above the range.
     """
 
@@ -148,7 +146,7 @@ class Cursor:
         """The inverse of `to_plain`.
 
         Raises:
-            ValueError, TypeError: the list is no cursor.
+            ValueError, TypeError: `plain` is invalid.
         """
         incarnation, round, sequence = plain
         return cls(str(incarnation), int(round), int(sequence))
@@ -163,23 +161,23 @@ _NO_VALUES = np.empty(0, np.float32)
 
 @dataclass(slots=True, eq=False)
 class Received:
-    """A whole message of a peer, from the wire to the reduction; in the rules also our own, as the others read it.
+    """A peer's complete, decoded message. The rules also use it for the own contribution, as the others decode it.
 
-    The values belong to the object that holds the message: passing the message on passes the values on. The assembler
-    takes them from a buffer pool, and the exchange gives them back when they have been applied.
+    Whoever holds the message owns its values. The assembler takes them from a buffer pool, and the exchange returns
+    them after applying them.
 
     Attributes:
         kind, round: as in the message's header.
         sender: the worker that published it.
-        incarnation: of the sender; empty where the message is our own.
+        incarnation: the sender's incarnation; empty for this worker's own message.
         slice: the piece of the vector that the values cover.
         values: float32 (slice.size,) for the kinds that carry a vector, else empty.
         fields: the map of the kinds that carry one, else empty.
         last_sequence: number of the message's last entry in its stream.
-        extras: small numbers that go with a vector.
-        is_whole: whether the values are weights where other messages carry differences.
-        at_s: when the message came (seconds, monotonic), where that is noted.
-        norm: of the values, as the screen compares it; NaN until it has been measured.
+        extras: scalars sent with a vector.
+        is_whole: whether the values are raw weights, although other messages carry differences.
+        at_s: the monotonic arrival time, if it is recorded.
+        norm: the norm that the update filter compares; NaN until it has been measured.
     """
 
     kind: str

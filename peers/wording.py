@@ -1,7 +1,8 @@
-"""The words in which errors, findings and log lines tell the user what to change.
+"""Lets an application customise how errors, findings and log lines tell the user what to change.
 
-By default they name the arguments of this package, such as `urls`. A program whose users give these values in another
-way, such as by settings, supplies its own names, and its own fix for any error code (`PeersError.code`):
+By default, messages name this package's arguments, such as `urls`. An application whose users set these values
+differently, for example in a settings file, supplies its own names, and its own fix for any error code
+(`PeersError.code`):
 
     with wording.using(Wording(terms={"urls": "--redis"}, fixes={"wrong_password": "ask the administrator"})):
         ...
@@ -16,10 +17,10 @@ from typing import NamedTuple
 
 
 class Wording(NamedTuple):
-    """The words of a program.
+    """An application's wording.
 
     Attributes:
-        terms: by the name of an argument, or by a key of `PHRASES`.
+        terms: replacements, by the name of an argument or a key of `PHRASES`.
         fixes: by error code.
     """
 
@@ -34,13 +35,13 @@ PHRASES = {
     "new_files": "make new files for `access`",
     "start_with_tls": "start it with TLS",
 }
-# Of the whole process, not of a thread: the threads of a bus write messages too. The last one counts.
+# Process-wide, not thread-local, because a bus's threads also write messages. The last element applies.
 _in_use = [Wording({}, {})]
 
 
 @contextlib.contextmanager
 def using(wording: Wording) -> Iterator[None]:
-    """A context in which all new messages have these words. The contexts of several threads may overlap."""
+    """Use this wording for all messages created in the context. The contexts of several threads may overlap."""
     _in_use.append(wording)
     try:
         yield
@@ -49,15 +50,15 @@ def using(wording: Wording) -> Iterator[None]:
 
 
 def term(name: str) -> str:
-    """An argument, or one of `PHRASES`, as the user knows it."""
+    """Return the user-facing name of an argument, or of a key of `PHRASES`."""
     return _in_use[-1].terms.get(name) or PHRASES.get(name, f"`{name}`")
 
 
 def filled(template: str) -> str:
-    """A template with the `term` for each `{name}`. Text from a server or a peer must not be part of it."""
+    """Replace each `{name}` in a template by its `term`. The template must not contain text from a server or peer."""
     return template.format_map({name: term(name) for _, name, _, _ in string.Formatter().parse(template) if name})
 
 
 def fix_for(code: str, template: str) -> str:
-    """What the user has to do about an error: the program's fix for its code, else the filled template."""
+    """Return the application's fix for an error code, or else the filled template."""
     return _in_use[-1].fixes.get(code) or filled(template)

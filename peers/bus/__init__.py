@@ -1,1 +1,1 @@
-"""The bus: its door, and the one on Redis."""
+"""The message bus: its interface and its Redis implementation."""

@@ -1,4 +1,4 @@
-"""The time that threads spend at one kind of work."""
+"""A timer for work that several threads may do at once."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 
 class Busy:
-    """Seconds in which at least one of several threads was inside.
+    """A context manager that accumulates the time during which at least one thread is inside it.
 
     Args:
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic):
@@ -34,6 +34,6 @@ class Busy:
 
     @property
     def total_s(self) -> float:
-        """Seconds so far, the present stay included."""
+        """The accumulated seconds, including the current interval."""
         with self._lock:
             return self._total_s + (self._now() - self._since if self._active else 0.0)

@@ -1,7 +1,6 @@
-"""The lines about an outage of one server: one when it begins, and one when what had failed succeeds again.
+"""Logging of a server's outages: one line when an outage begins, and one when it ends.
 
-Connections that are cut again and again are many short outages. Each costs no line of its own: the next line that is
-due tells how many there were.
+A flapping connection causes many short outages. These are only counted, and the next line reports the count.
 """
 
 from __future__ import annotations
@@ -10,17 +9,17 @@ import threading
 import time
 from collections.abc import Callable
 
-# For this long after a line, an outage is only counted, unless it lasts for LONG_S.
+# For QUIET_S after a line, an outage is only counted, unless it lasts LONG_S.
 QUIET_S, LONG_S = 10.0, 2.0
 
 
 class Outage:
-    """Whether one kind of command fails at one server. Thread-safe.
+    """Tracks whether one kind of command is failing on one server. Thread-safe.
 
     Args:
-        what: begins the line of the end, such as "the Redis of worker 1".
-        log: called with one line for a person.
-        now: seconds, monotonic.
+        what: the subject of the recovery line, such as "the Redis of worker 1".
+        log: receives each log line.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, what: str, log: Callable[[str], None], now: Callable[[], float] = time.monotonic):
@@ -33,14 +32,14 @@ class Outage:
 
     @property
     def is_on(self) -> bool:
-        """Whether the newest command has failed."""
+        """Whether the latest command failed."""
         return self._since is not None
 
     def fails(self, line: str) -> None:
-        """A command has failed.
+        """Record a failed command.
 
         Args:
-            line: for a person, if this failure begins an outage.
+            line: logged if this failure begins an outage.
         """
         with self._lock:
             now = self._now()
@@ -54,7 +53,7 @@ class Outage:
         self._log(line + more)
 
     def succeeds(self) -> None:
-        """A command of the same kind has been answered without an error."""
+        """Record a successful command."""
         if self._since is None:
             return
         with self._lock:

@@ -1,1 +1,1 @@
-"""Faults and attacks by script, for tests and benchmarks."""
+"""Scripted faults and attacks, for tests and benchmarks."""

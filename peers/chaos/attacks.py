@@ -1,17 +1,17 @@
-"""The attacks of a byzantine worker on its own contributions; for tests and benchmarks of the robust rules.
+"""Byzantine attacks on a worker's own contributions, for tests and benchmarks of robust aggregation.
 
 | name         | sends |
 | ------------ | ----- |
-| sign_flip    | the honest values with the opposite sign |
+| sign_flip    | the negated honest values |
 | scale        | a hundred times the honest values |
 | constant     | the same value in every coordinate, with ten times the norm of the honest values |
-| small_enough | the mean less z standard deviations, of this and its last honest values: within the honest spread |
+| small_enough | the mean of its recent honest values minus z standard deviations, which is within the honest spread |
 | nan          | NaN in every coordinate |
 
-Switched on for one worker through the environment only: `DEGAN_FAULTS="w7:attack:sign_flip"`.
+An attack can only be enabled through the environment: `DEGAN_FAULTS="w7:attack:sign_flip"`.
 
-Sources: Baruch, Baruch, Goldberg, "A Little Is Enough: Circumventing Defenses For Distributed Learning", NeurIPS 2019
-(there the attackers know each other's gradients; this one is alone and estimates from its own last ones).
+Source: Baruch, Baruch, Goldberg, "A Little Is Enough: Circumventing Defenses For Distributed Learning", NeurIPS 2019.
+There the attackers know each other's gradients; here a single attacker estimates from its own recent ones.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ REMEMBERED = 8
 
 
 class Attack:
-    """One attack of one worker. It does not change the honest values.
+    """One worker's attack. It does not modify its input.
 
     Args:
         name: one of `NAMES`.

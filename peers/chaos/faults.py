@@ -1,4 +1,4 @@
-"""Faults by script: parses `DEGAN_FAULTS`, and decides which faults are due at a point of a step. Others inject them.
+"""Parses the fault script `DEGAN_FAULTS`, and decides which faults are due. Other modules inject them.
 
     w1@step12:kill, w2@step20.after_publish:stop:8s, redis0@step30:restart, w7:attack:sign_flip, w3:slow:10
 
@@ -10,19 +10,19 @@ An item is `WHO[@stepN[.HOOK]]:ACTION[:ARGUMENT]`; WHO is a worker (`w1`) or the
 | wN     | stop:Ns               | any hook of a step        | SIGSTOP; another process sends SIGCONT N seconds later |
 | wN     | nan                   | a step, or always         | its own gradient is NaN |
 | wN     | slow:F                | from a step on, or always | a step takes this worker F times as long |
-| wN     | disk_full, torn       | a saving, or always       | no space is left; a file loses its second half |
+| wN     | disk_full, torn       | a save, or always         | the disk is full; a file loses its second half |
 | wN     | attack:NAME           | always                    | it sends byzantine values (`peers.chaos.attacks`) |
-| redisN | restart[:Ns]          | a step of worker N        | ended, and after N seconds started from its disk |
-| redisN | kill[:Ns]             | a step of worker N        | killed; an empty one after N seconds, or at `back` |
+| redisN | restart[:Ns]          | a step of worker N        | stopped, and restarted from disk after N seconds |
+| redisN | kill[:Ns]             | a step of worker N        | killed; restarted empty after N seconds or at `back` |
 | redisN | stop:Ns               | a step of worker N        | frozen for N seconds |
 | redisN | full:BYTES[:Ns]       | a step of worker N        | `maxmemory` is BYTES, for N seconds or until `back` |
-| redisN | back                  | a step of worker N        | the Redis is there again, with unlimited memory |
+| redisN | back                  | a step of worker N        | the Redis runs again, with unlimited memory |
 
-Without a hook a fault is due when the step begins; `disk_full` and `torn` are due at the first saving in or after the
-step. The process that started a Redis injects its faults, not a worker.
+Without a hook, a fault is due when the step begins; `disk_full` and `torn` are due at the first save in or after the
+step. Redis faults are injected by the process that started the Redis, not by a worker.
 
-`random:seed=7:every=20:actions=kill+stop+restart:until=400` stands for a list that the seed and the number of
-workers determine, one item every 20 steps.
+`random:seed=7:every=20:actions=kill+stop+restart:until=400` expands to one item every 20 steps, determined by the seed
+and the number of workers.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ HOOKS = (*WIRE_HOOKS, "before_apply", SAVING)
 
 SIGNALS = ("kill", "term", "int", "usr1")
 DISK = ("disk_full", "torn")
-# The actions that may hold from the beginning on, and those that hold from their step on.
+# STANDING actions may be given without a step. LASTING actions stay in effect from their step on.
 STANDING = ("slow", "nan", "attack", *DISK)
 LASTING = ("slow", "attack")
 WORKER_ACTIONS = (*SIGNALS, "stop", *STANDING)
 REDIS_ACTIONS = ("restart", "kill", "stop", "full", "back")
-# The drawn actions that are for a Redis, and the name that each has in the script; all others are for a worker.
+# The random actions that target a Redis, with their names in the script. All others target a worker.
 DRAWN_REDIS = {"restart": "restart", "redis_kill": "kill", "redis_stop": "stop"}
 DRAWN = ("kill", "term", "stop", "nan", *DISK, *DRAWN_REDIS)
 
@@ -58,12 +58,12 @@ SHAPE = "WHO[@stepN[.HOOK]]:ACTION[:ARGUMENT] with WHO wN or redisN"
 
 @dataclass(frozen=True)
 class Fault:
-    """One item.
+    """One item of the script.
 
     Attributes:
         is_redis: whether the fault is for the Redis of the worker's node, not for the worker.
-        number: of the worker.
-        step: None for a fault that holds from the beginning on.
+        number: the worker's number.
+        step: None for a fault that applies from the start.
         hook: one of `HOOKS`, or empty for the beginning of the step.
         action: one of `WORKER_ACTIONS` or `REDIS_ACTIONS`.
         arguments: the words after the action, as in the script.
@@ -83,7 +83,7 @@ class Fault:
 
     @property
     def seconds(self) -> float | None:
-        """How long the fault lasts; None where the script gives no time."""
+        """How long the fault lasts; None if the script gives no duration."""
         found = [word for word in self.arguments if _SECONDS.fullmatch(word)]
         return float(found[0][:-1]) if found else None
 
@@ -99,7 +99,7 @@ class Fault:
 
 
 class Plan:
-    """The faults of one worker, or of one Redis. A fault is due once, or in every step from the beginning on.
+    """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step.
 
     Args:
         faults: all of the same worker or Redis.
@@ -110,9 +110,9 @@ class Plan:
         self._open = list(self.faults)
 
     def due(self, step: int, hook: str = BEGIN) -> list[Fault]:
-        """The faults that are due now. A fault that lasts by itself (`LASTING`) is returned once.
+        """Return the faults that are due now. A `LASTING` fault is returned only once.
 
-        Only a fault at a saving, or of a Redis, or in `LASTING`, may come later than in its step.
+        Only save faults, Redis faults and `LASTING` faults can fire after their step.
         """
         may_be_late = hook == SAVING
         found = [
@@ -133,17 +133,17 @@ class Plan:
 
 @dataclass(frozen=True)
 class Faults:
-    """A whole script; `str` gives a text that parses to the same."""
+    """A parsed script. `str` gives a text that parses to an equal script."""
 
     faults: tuple[Fault, ...] = ()
 
     @classmethod
     def parse(cls, text: str, workers: int | None = None) -> Faults:
-        """Read a script.
+        """Parse a script.
 
         Args:
             text: items separated by commas.
-            workers: how many the run has; a number beyond that is an error, and `random` needs it.
+            workers: the number of workers, used to validate worker numbers and to expand `random`.
 
         Raises:
             SetupError: names the item and what was expected.
@@ -172,7 +172,7 @@ class Faults:
 
 
 def attack_of(text: str, worker: int) -> str | None:
-    """The attack that a script asks of a worker, if any; all other items are skipped.
+    """Return the attack that a script assigns to a worker, if any. Other items are ignored.
 
     Raises:
         SetupError: there is no attack of that name.
@@ -226,7 +226,7 @@ def _check_arguments(item: str, action: str, arguments: list[str]) -> None:
             expected = "bytes, as in full:1000000 or full:1000000:20s"
             is_right = 1 <= len(arguments) <= 2 and _is_size(arguments[0]) and _are_seconds(arguments[1:])
         case "restart" | "kill" if arguments:
-            # A killed worker stays so: a worker cannot restart itself.
+            # A killed worker cannot restart itself, so it takes no duration.
             is_redis = item.startswith("redis")
             expected = f"nothing or seconds, as in {action}:8s" if is_redis else expected
             is_right = is_redis and len(arguments) == 1 and _are_seconds(arguments)
@@ -247,7 +247,7 @@ def _is_size(word: str) -> bool:
 
 
 def _drawn(item: str, workers: int | None) -> list[Fault]:
-    """The list that a `random` item stands for."""
+    """Expand a `random` item."""
     shape = "random:seed=N:every=STEPS:actions=A+B:until=STEP"
     words = dict(word.partition("=")[::2] for word in item.split(":")[1:])
     numbers = {name: words.get(name, "") for name in ("seed", "every", "until")}
@@ -260,7 +260,7 @@ def _drawn(item: str, workers: int | None) -> list[Fault]:
         raise _wrong(item, f"actions of {', '.join(DRAWN)}, not {unknown[0]!r}")
     if not every:
         raise _wrong(item, "every= of at least 1")
-    # A generator of its own kind, whose numbers are the same in every version of Python.
+    # A string seed gives the same numbers in every version of Python.
     draw = random.Random(f"degan faults {numbers['seed']}")
     steps = range(every, int(numbers["until"]) + 1, every)
     return [_draw_one(draw, draw.choice(actions), step, workers) for step in steps]

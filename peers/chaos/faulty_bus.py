@@ -1,7 +1,6 @@
-"""A bus that injects faults into its worker before, while and after it publishes, and the injection of signals.
+"""A bus wrapper that injects faults before, during and after publishing, and the injection of signals.
 
-The worker uses it only where `DEGAN_FAULTS` is set (see `peers.chaos.faults`). All other calls go straight to the bus
-below.
+A worker uses it only if `DEGAN_FAULTS` is set (see `peers.chaos.faults`). All other calls are forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ Entries = Iterable[tuple[bytes, Buffer]]
 class FaultyBus:
     """A bus with the hooks `before_publish`, `between_chunks` and `after_publish`; see `peers.bus.door.Bus`.
 
-    A message belongs to the step that is its round. `between_chunks` is when its first entry is in the stream and the
-    others are not; a message of a single entry has no such moment.
+    A message's round number is its step. `between_chunks` fires after the first entry of a message is written, and
+    never for a message with a single entry.
 
     Args:
-        bus: the bus below.
+        bus: the wrapped bus.
         plan: the faults at those hooks.
         act: called with each fault that is due.
     """
@@ -82,10 +81,10 @@ def _round(header: bytes) -> int:
 
 
 def inject(fault: Fault) -> None:
-    """Inject a fault of signals into this very process."""
+    """Inject a signal fault into this process."""
     me = os.getpid()
     if fault.action == "stop":
-        # A stopped process cannot wake itself; the other one has its own session, so that it also survives a Ctrl-C.
+        # A stopped process cannot wake itself. The helper has its own session, so that it survives Ctrl-C.
         words = ["sh", "-c", 'sleep "$1"; kill -CONT "$2"', "sh", f"{fault.seconds:g}", str(me)]
         subprocess.Popen(words, start_new_session=True)
         os.kill(me, signal.SIGSTOP)

@@ -1,1 +1,1 @@
-"""Codecs: float32 to bytes and back; pure."""
+"""Codecs: float32 to bytes and back. No I/O."""

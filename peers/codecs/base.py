@@ -1,10 +1,8 @@
-"""The contract of a codec: float32 values to bytes of a size that is known before, and back.
+"""The codec interface: float32 values to bytes of a predictable size, and back.
 
-A codec works on one chunk at a time and knows the number of bytes a chunk takes, so a
-receiver checks the size before it allocates. Chunks hold about `CHUNK_BYTES`: Redis moves
-entries of 0.25 to 1 MiB fastest. Codecs have
-no state: any number of threads may use one, and the same values always give the same bytes, so a
-round that is replayed has the same bytes as before.
+A codec encodes one chunk at a time and knows a chunk's encoded size, so a receiver can check the size before it
+allocates. Chunks hold about `CHUNK_BYTES`, because Redis is fastest with entries of 0.25 to 1 MiB. Codecs are
+stateless, thread-safe and deterministic, so a replayed round has the same bytes as the original.
 """
 
 from __future__ import annotations
@@ -20,11 +18,11 @@ CHUNK_BYTES = 256 * 1024
 
 
 class Codec(abc.ABC):
-    """One way to write float32 values.
+    """An encoding of float32 values.
 
     Attributes:
         name: as in settings and on the wire.
-        is_exact: decode(encode(x)) is x, bit for bit.
+        is_exact: whether decode(encode(x)) is bitwise equal to x.
         chunk_values: how many values a full chunk holds.
     """
 
@@ -33,17 +31,17 @@ class Codec(abc.ABC):
     chunk_values: int
 
     def pieces(self, whole: Slice) -> Iterator[Slice]:
-        """The chunks in which a slice of a vector travels; an empty slice is one empty chunk."""
+        """Split a slice of a vector into chunks. An empty slice gives one empty chunk."""
         for start in range(whole.start, max(whole.stop, whole.start + 1), self.chunk_values):
             yield Slice(start, min(start + self.chunk_values, whole.stop))
 
     def at(self, piece: Slice) -> Codec:
-        """The codec of one of these chunks."""
+        """Return the codec for one chunk from `pieces`."""
         return self
 
     @abc.abstractmethod
     def encoded_bytes(self, count: int) -> int:
-        """Bytes that `count` values take, at most."""
+        """Return the maximum encoded size of `count` values."""
 
     def fits(self, size: int, count: int) -> bool:
         """Whether a payload of `size` bytes can hold `count` values."""
@@ -51,30 +49,30 @@ class Codec(abc.ABC):
 
     @abc.abstractmethod
     def encode(self, values: np.ndarray) -> Buffer:
-        """Write float32 (count,), at most `chunk_values` of them; the result may be a view of `values`."""
+        """Encode float32 (count,), at most `chunk_values` of them. The result may be a view of `values`."""
 
     @abc.abstractmethod
     def decode(self, payload: Buffer, out: np.ndarray) -> None:
-        """Read into float32 (count,); the caller has checked that the payload `fits`.
+        """Decode into float32 (count,). The caller has checked that the payload `fits`.
 
         Raises:
-            MessageError: no encoder writes such a payload; `out` is as it was.
+            MessageError: the payload is invalid; `out` is unchanged.
         """
 
     @abc.abstractmethod
     def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
-        """Write the sum of `values` and `kept`, and leave in `kept` the part of the sum that the codec drops.
+        """Encode `values + kept` with error feedback, leaving the encoding error in `kept`.
 
-        A value that is not finite is sent, so that the receiver sees it, and not kept, so that it is not sent for ever.
+        A non-finite value is sent, so that the receiver sees it, but not kept, so that it is not sent forever.
 
         Args:
             values, kept: float32 (count,); only `kept` is changed.
-            scratch: float32 (count,) with any content, or None: new memory costs page faults.
+            scratch: an optional float32 (count,) work buffer, which avoids the page faults of a new allocation.
         """
 
 
 def round_off(codec: Codec, values: np.ndarray) -> np.ndarray:
-    """Replace values, float32 (size,), by what a receiver reads of them; returns the same array."""
+    """Round-trip float32 (size,) through the codec in place, and return the same array."""
     if not codec.is_exact:
         for start in range(0, values.size, codec.chunk_values):
             piece = values[start : start + codec.chunk_values]
@@ -83,12 +81,12 @@ def round_off(codec: Codec, values: np.ndarray) -> np.ndarray:
 
 
 def forget_what_is_not_finite(kept: np.ndarray) -> None:
-    """Put zero where `kept` is infinite or NaN."""
+    """Zero the infinite and NaN values of `kept`."""
     is_finite = np.isfinite(kept)
     if not is_finite.all():
         kept[~is_finite] = 0
 
 
 def as_bytes(array: np.ndarray) -> memoryview:
-    """The bytes of a contiguous array, not copied."""
+    """Return a zero-copy byte view of a contiguous array."""
     return array.view(np.uint8).data

@@ -11,10 +11,10 @@ from peers.types import Buffer
 
 
 def checksum(payload: Buffer, before: int = 0) -> int:
-    """The checksum of contiguous bytes, in [0, 2**32). Other threads run while it looks at many.
+    """Return the 32-bit checksum of contiguous bytes. Releases the GIL for large inputs.
 
     Args:
         payload: anything with a contiguous buffer, a view of a numpy array included.
-        before: the checksum of the bytes before the payload; the result depends on where they were cut.
+        before: the checksum of the preceding bytes, used as the seed. The result depends on where the data is split.
     """
     return xxh3_64_intdigest(payload, before) & 0xFFFFFFFF

@@ -1,4 +1,4 @@
-"""The exact codec: float32 as it is."""
+"""The lossless codec: raw float32."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import numpy as np
 from peers.codecs.base import Codec, as_bytes
 from peers.types import Buffer
 
-# Each entry wakes Redis, the reader, and Redis again, so few are better; larger entries than this gained nothing.
+# Each entry wakes Redis, the reader, and Redis again, so fewer are faster. Larger entries than this gained nothing.
 RAW_BYTES = 1024 * 1024
 
 

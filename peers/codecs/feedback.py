@@ -1,6 +1,6 @@
-"""Error feedback: the values that a lossy codec drops are added when the same part leaves next.
+"""Error feedback: what a lossy codec drops is added back the next time that the same part is sent.
 
-So nothing is lost over a run: the delivered values plus the values kept here are the produced values.
+Nothing is lost over a run: delivered values + residual = produced values.
 
 Source: Seide et al., "1-Bit Stochastic Gradient Descent and its Application to Data-Parallel
 Distributed Training of Speech DNNs", Interspeech 2014; Karimireddy et al., "Error Feedback Fixes
@@ -16,10 +16,10 @@ from peers.types import Buffer, Slice
 
 
 class ErrorFeedback:
-    """A codec with a memory of its dropped values. Used by one thread at a time.
+    """A codec with a residual of its encoding errors. Not thread-safe.
 
     Args:
-        codec: the codec; an exact one needs and gets no memory.
+        codec: an exact codec needs no residual, so none is allocated.
         size: number of values in the vector.
     """
 
@@ -29,14 +29,14 @@ class ErrorFeedback:
         self._scratch = np.empty(0 if codec.is_exact else min(size, codec.chunk_values), dtype=np.float32)
 
     def encode(self, chunk: Slice, values: np.ndarray) -> Buffer:
-        """Write float32 (chunk.size,), which belongs at `chunk` of the vector; `values` is not changed."""
+        """Encode the float32 (chunk.size,) values at `chunk` of the vector, without modifying them."""
         if self._kept is None:
             return self.codec.encode(values)
         kept, scratch = self._kept[chunk.start : chunk.stop], self._scratch[: chunk.size]
         return self.codec.at(chunk).encode_and_keep(values, kept, scratch)
 
     def state(self) -> np.ndarray:
-        """The dropped values that have not been sent yet, float32 (size,) or (0,) for an exact codec."""
+        """Return a copy of the residual: float32 (size,), or (0,) for an exact codec."""
         return np.zeros(0, dtype=np.float32) if self._kept is None else self._kept.copy()
 
     def load_state(self, values: np.ndarray) -> None:

@@ -10,16 +10,16 @@ from peers.codecs.base import Codec, as_bytes, forget_what_is_not_finite
 from peers.codecs.exact import RAW_BYTES
 from peers.types import Buffer
 
-# numpy has no bfloat16; uint16 stands for it.
+# numpy has no bfloat16, so it is stored as uint16.
 BFLOAT16 = np.dtype("<u2")
 
-# Writes the values of `source` into `target`: float32 to or from float16 or bfloat16. Rounds to nearest even; a value
-# that is too large may become infinite, and a NaN may become another NaN.
+# Converts `source` into `target`, between float32 and float16 or bfloat16. Rounds to nearest even. A value may overflow
+# to infinity, and a NaN may change its bit pattern.
 Cast = Callable[[np.ndarray, np.ndarray], None]
 
 
 def numpy_cast(source: np.ndarray, target: np.ndarray) -> None:
-    """The `Cast` that needs nothing but numpy. Slow to float16 and back: numpy converts one value at a time."""
+    """A `Cast` in pure numpy. Slow for float16, which numpy converts one value at a time."""
     if target.dtype == BFLOAT16:
         bits = source.view(np.uint32)
         rounded = bits >> 16
@@ -28,7 +28,7 @@ def numpy_cast(source: np.ndarray, target: np.ndarray) -> None:
         rounded += bits
         rounded >>= 16
         np.copyto(target, rounded, casting="unsafe")
-        # For some NaN the sum overflows, and would make the NaN a zero.
+        # For some NaNs the sum overflows, which would turn them into zero.
         if np.isnan(source.max(initial=0)):
             target[np.isnan(source)] = 0x7FC0
     elif source.dtype == BFLOAT16:
@@ -46,7 +46,7 @@ class Half(Codec):
         cast: does the conversion; every cast gives the same result.
     """
 
-    # As many as in a chunk of raw.
+    # The same as for the raw codec.
     chunk_values = RAW_BYTES // 4
 
     def __init__(self, name: str, cast: Cast = numpy_cast):
@@ -75,11 +75,11 @@ class Half(Codec):
         return as_bytes(written)
 
     def _write(self, values: np.ndarray) -> tuple[np.ndarray, bool]:
-        """The values in half precision, and whether all are finite."""
+        """Return the values in half precision, and whether all are finite."""
         written = np.empty(values.size, dtype=self._dtype)
         self._cast(values, written)
         bits = written.view("<u2")
-        # Looking for values that are not finite (the largest codes of either sign) costs less than clipping each value.
+        # Checking for non-finite values (the largest codes of either sign) is cheaper than clipping every value.
         is_finite = bits.max(initial=0) < 0x8000 | self._infinity and bits.view("<i2").max(initial=0) < self._infinity
         if not is_finite:
             bits[(bits & 0x7FFF == self._infinity) & np.isfinite(values)] -= 1

@@ -1,18 +1,18 @@
-"""The gradient of a layer as the product of two thin matrices, four bits a value.
+"""Low-rank compression: each layer's gradient as the product of two thin matrices of 4-bit codes.
 
-A gradient over a batch is close to a matrix of low rank. Of each weight tensor, as a matrix with a row for each first
-index, its `rank` strongest columns and rows travel; tensors that are smaller than these travel as int8. A piece is a
-few whole tensors. Its payload is, for each matrix, the scale (float32), the shift of each pair of columns (uint8), and
-the codes of the left columns and then of the right ones, column by column, two a byte; then the other tensors as int8.
+A batch gradient is close to a low-rank matrix. Each weight tensor is viewed as a matrix with one row per first index,
+and its top `rank` pairs of singular vectors are sent. Tensors too small to benefit are sent as int8. A chunk consists
+of a few whole tensors. Its payload holds, for each matrix, the scale (float32), the shift of each pair (uint8), and the
+codes of the left and then the right factor, column by column, two per byte. The int8 tensors follow.
 
-What always holds: all readers get the same values to the last bit, whatever their processor and its libraries. The
-codes of the right columns are shifted by whole bits instead of scaled, so the sums of the product are integers that
-float32 holds exactly in any order, and one product with the scale is all that is rounded.
+Invariant: all readers decode bitwise equal values, on any CPU and BLAS. The right factor's codes are scaled by powers
+of two, so the sums in the matrix product are integers that float32 holds exactly in any order. Only the final
+multiplication by the scale rounds.
 
-Sources: Vogels et al., "PowerSGD", NeurIPS 2019; Halko et al., SIAM Review 2011 (the range of a matrix from a random
-product, with one power iteration). Departures: each worker sends its own product instead of a common one, so a message
-needs no second one, and the mean of n workers has rank n x `rank`. At the same bytes twice the rank with four bits
-leaves less behind than half of it with eight.
+Sources: Vogels et al., "PowerSGD", NeurIPS 2019; Halko et al., SIAM Review 2011 (the randomised range finder, with one
+power iteration). Departures: each worker sends its own factors instead of shared ones, so one message per round is
+enough, and the mean of n workers has rank n x `rank`. For the same size, 4-bit codes at twice the rank have a smaller
+error than 8-bit codes.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from peers.codecs.quantised import Int8
 from peers.types import Buffer, Slice
 
 RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
-# Codes are in [-7, 7], and are written with 8 added.
+# Codes are in [-7, 7], and are stored with an offset of 8.
 TOP, ZERO = 7, 8
 # The two codes of a byte, (256, 2).
 CODES = np.stack([np.arange(256) >> 4, np.arange(256) & 15], axis=1).astype(np.float32) - ZERO
-# A piece ends with the tensor with which it holds so many values.
+# A chunk is closed by the tensor that brings it to this many values.
 PIECE_VALUES = CHUNK_BYTES
 
 
 class Matrix(NamedTuple):
-    """The place of a weight tensor in its vector, and its shape as a matrix."""
+    """The offset of a weight tensor in the vector, and its shape as a matrix."""
 
     start: int
     rows: int
@@ -50,11 +50,11 @@ class Matrix(NamedTuple):
 
 
 class LowRank(Codec):
-    """A codec for the gradient of a model's tensors; each of its pieces is some of them, with a codec of its own.
+    """A codec for a model's gradient. Each chunk holds some of the tensors, and has its own codec instance.
 
     Args:
-        shapes: of the tensors, in the order of the vector.
-        rank: how many columns and rows travel of each matrix.
+        shapes: the tensors' shapes, in vector order.
+        rank: the rank of each matrix's approximation.
     """
 
     def __init__(self, shapes: Sequence[tuple[int, ...]], rank: int):
@@ -66,7 +66,7 @@ class LowRank(Codec):
         self._shapes = tuple(shapes)
         self._rank = rank
         self._int8 = Int8()
-        # So that a sum over `rank` products of two codes, one of them shifted, stays within 2^24.
+        # Keeps a sum of `rank` products of two codes, one of them shifted, within 2^24.
         self._most_shift = int(math.log2(2**24 / (rank * ZERO * ZERO)))
         self._matrices: list[Matrix] = []
         others = [np.arange(0)]
@@ -126,7 +126,7 @@ class LowRank(Codec):
         return payload
 
     def _write(self, matrix: np.ndarray) -> np.ndarray:
-        """The bytes of a matrix, float32 (rows, columns)."""
+        """Encode one float32 (rows, columns) matrix."""
         rank = self._rank
         lefts = np.zeros((rank, matrix.shape[0]), np.float32)
         rights = np.zeros((rank, matrix.shape[1]), np.float32)
@@ -139,10 +139,10 @@ class LowRank(Codec):
             elif largest >= np.finfo(np.float32).tiny:
                 rest = matrix / largest
                 unit = np.float32(0)
-                # The second half of the pairs describes what the codes of the first one leave.
+                # The second half of the pairs approximates the residual of the quantised first half.
                 for half in np.array_split(np.arange(rank), min(rank, 2)):
                     left, right, halved, unit = coded(rest, half.size, unit)
-                    # A pair that is far weaker than the shifts allow is zeros.
+                    # Zero the pairs that are too small for the range of the shifts.
                     left[halved > self._most_shift] = 0
                     halved = np.minimum(halved, self._most_shift)
                     rest -= (left * np.exp2(-halved)[:, None] * unit).astype(np.float32).T @ right
@@ -151,7 +151,7 @@ class LowRank(Codec):
                     shifts[half] = self._most_shift - halved
                 scale = np.float32(largest * unit * 2.0**-self._most_shift)
         codes = np.concatenate([lefts, rights], axis=None)
-        # Two codes a byte; of an odd number the last one has a zero beside it.
+        # Two codes per byte; an odd count is padded with a zero.
         codes = np.append(codes, np.zeros(codes.size % 2)) + ZERO
         codes = codes.astype(np.uint8)
         return np.concatenate([np.array([scale], "<f4").view(np.uint8), shifts, codes[::2] << 4 | codes[1::2]])
@@ -175,15 +175,15 @@ class LowRank(Codec):
 
 
 def coded(matrix: np.ndarray, rank: int, unit: np.float32) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.float32]:
-    """The strongest pairs of columns of a matrix, as codes.
+    """Compute and quantise the top `rank` pairs of singular vectors of a matrix.
 
     Args:
         matrix: float32 (rows, columns).
-        unit: the step of the strongest pair that has been written; 0 for none.
+        unit: the quantisation step of the largest pair encoded so far; 0 for none.
 
     Returns:
-        the codes of the left columns, (rank, rows), and of the right ones, (rank, columns); for each pair how often its
-        step is the unit halved, (rank,); the unit.
+        the left codes (rank, rows); the right codes (rank, columns); each pair's step as a number of halvings of the
+        unit (rank,); and the unit.
     """
     left, right = strongest(matrix, rank)
     # A pair's step is the product of its columns' steps.
@@ -198,17 +198,17 @@ def coded(matrix: np.ndarray, rank: int, unit: np.float32) -> tuple[np.ndarray, 
 
 
 def strongest(matrix: np.ndarray, rank: int) -> tuple[np.ndarray, np.ndarray]:
-    """The `rank` strongest pairs of columns whose product is near a matrix, (rows, rank) and (columns, rank)."""
+    """Return the factors of a rank-`rank` approximation, (rows, rank) and (columns, rank)."""
     right = matrix.T @ (matrix @ start_of(matrix.shape[1], rank))
     left = orthonormal(matrix @ right)
     right = matrix.T @ left
-    # Turned so that each pair is a singular one, and has a size of its own.
+    # Rotate to singular vectors, so that each pair has its own magnitude.
     _, turn = np.linalg.eigh(right.T @ right)
     return left @ turn, right @ turn
 
 
 def orthonormal(columns: np.ndarray) -> np.ndarray:
-    """Orthonormal columns of the same space, float32 (rows, rank); zeros for dimensions that it does not have."""
+    """Return an orthonormal basis of the columns' span, float32 (rows, rank), zero-padded if it is rank-deficient."""
     exact = columns.astype(np.float64)
     sizes, turn = np.linalg.eigh(exact.T @ exact)
     lengths = np.sqrt(np.maximum(sizes, 0))
@@ -220,5 +220,5 @@ def orthonormal(columns: np.ndarray) -> np.ndarray:
 
 @functools.cache
 def start_of(columns: int, rank: int) -> np.ndarray:
-    """The same random columns for every matrix of this width, float32 (columns, rank)."""
+    """Return the fixed random start vectors for matrices of this width, float32 (columns, rank)."""
     return np.random.default_rng(columns).standard_normal((columns, rank), dtype=np.float32)

@@ -1,4 +1,4 @@
-"""Bytes in float32 vectors, three to a value, and vectors whose parts have different codecs."""
+"""Packing of bytes into float32 vectors, three per value, and a codec for vectors with mixed encodings."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import numpy as np
 from peers.codecs.base import CHUNK_BYTES, Codec, as_bytes
 from peers.types import Buffer, Slice
 
-# Sign and exponent of every value: whatever its other bytes are, it lies between 2^-31 and 2^-29.
+# The sign and exponent byte. Whatever the other three bytes are, the value lies between 2^-31 and 2^-29.
 TOP_BYTE = 0x30
 
 
 def to_floats(octets: np.ndarray) -> np.ndarray:
-    """uint8 (n,) in float32 (ceil(n / 3),), filled up with zeros."""
+    """Pack uint8 (n,) into float32 (ceil(n / 3),), padded with zeros."""
     table = np.full((-(-octets.size // 3), 4), TOP_BYTE, np.uint8)
     table[:, :3] = np.pad(octets, (0, -octets.size % 3)).reshape(-1, 3)
     return table.view("<f4").reshape(-1)
@@ -47,7 +47,7 @@ class Octets(Codec):
 
 
 class Segments(Codec):
-    """A whole vector of consecutive segments, each with its size and a codec whose payloads have a fixed size."""
+    """A codec for a vector of consecutive segments, each with a size and its own fixed-size codec."""
 
     def __init__(self, segments: Sequence[tuple[int, Codec]]):
         self.name = "+".join(sorted({codec.name for _, codec in segments}))

@@ -1,7 +1,7 @@
-"""int8 with entropy coding: the same values in fewer bytes, for thin wires.
+"""int8 with entropy coding: the same values in fewer bytes, for slow links.
 
-Most values are small beside the largest of their block, so their codes have about six and a half bits of information
-each. zstd at its fastest finds most of that.
+Most values are small compared with the largest in their block, so each code carries about 6.5 bits of information.
+zstd's fastest level recovers most of the difference.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ LEVEL = 1
 
 
 class PackedInt8(Int8):
-    """The payload of int8, compressed where that makes it smaller.
+    """An int8 payload, compressed if that makes it smaller.
 
-    The length tells which it is, because that of int8 is known before.
+    The length shows whether it is compressed, because the uncompressed size is known in advance.
     """
 
     name = "int8_zstd"
@@ -39,16 +39,16 @@ class PackedInt8(Int8):
 
 
 def pack(payload: Buffer) -> Buffer:
-    """The compressed payload, or itself if that is not larger."""
+    """Return the compressed payload, or the original if compression does not shrink it."""
     packed = zstandard.ZstdCompressor(LEVEL).compress(payload)
     return packed if len(packed) < len(payload) else payload
 
 
 def unpack(packed: Buffer, size: int) -> bytes:
-    """The payload of `size` bytes that was compressed.
+    """Decompress a payload whose original size is `size`.
 
     Raises:
-        MessageError: it is no such payload; no more memory than `size` is taken to find that out.
+        MessageError: the payload is invalid. At most `size` bytes are allocated to find that out.
     """
     try:
         if zstandard.frame_content_size(packed) == size:

@@ -1,8 +1,7 @@
-"""Blocks of 1,024 values that share a scale: int8 codes, or the sign alone.
+"""Block quantisation: 1,024 values share a scale, with an int8 code or only a sign bit per value.
 
-A payload is the blocks' scales (float32, little-endian), then the codes of all values. A block
-with a value that is not finite gets a scale of NaN, which makes all of its values NaN: the receiver sees the
-error instead of plausible values.
+A payload holds the blocks' scales (float32, little-endian), followed by the codes of all values. A block with a
+non-finite value gets a scale of NaN, so the receiver decodes NaN instead of plausible values.
 
 Source: Seide et al., Interspeech 2014, and Karimireddy et al., ICML 2019 (sign with a scale, under
 error feedback); Alistarh et al., "QSGD", NeurIPS 2017 (stochastic rounding).
@@ -23,17 +22,17 @@ ROUNDINGS = ("nearest", "stochastic")
 _SMALLEST = np.finfo(np.float32).tiny
 
 
-# The eight factors that a byte of signs stands for, (256, 8); a set bit is a minus.
+# The eight factors that each byte of sign bits encodes, (256, 8). A set bit means -1.
 SIGNS = np.where(np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1), np.float32(-1), np.float32(1))
 
 
 def blocks_of(count: int) -> int:
-    """Blocks that `count` values take; the last may be short."""
+    """Return the number of blocks for `count` values; the last block may be short."""
     return -(-count // BLOCK)
 
 
 def scale(values: np.ndarray, scales: np.ndarray, out: np.ndarray) -> None:
-    """Write values x the scale of each value's block into `out`: the whole blocks as rows, then a short block.
+    """Multiply each value by its block's scale, into `out`.
 
     Args:
         values: float32 or int8 (count,).
@@ -47,11 +46,11 @@ def scale(values: np.ndarray, scales: np.ndarray, out: np.ndarray) -> None:
 
 
 class Int8(Codec):
-    """A code in [-127, 127] a value, in steps of 1/127 of the largest value of the block.
+    """One code in [-127, 127] per value, in steps of 1/127 of the block's largest magnitude.
 
     Args:
-        rounding: "nearest" (half to even) or "stochastic": up or down with a probability that makes the
-            expected code the value itself. The random numbers come from the values, so a replay gives the same codes.
+        rounding: "nearest" (half to even) or "stochastic" (unbiased). The random numbers are seeded from the values, so
+            a replay gives the same codes.
     """
 
     name = "int8"
@@ -61,7 +60,7 @@ class Int8(Codec):
         if rounding not in ROUNDINGS:
             raise ValueError(f"unknown rounding {rounding!r}; there are {', '.join(ROUNDINGS)}")
         self._is_stochastic = rounding == "stochastic"
-        # Stochastic rounding may go up from anywhere: this small margin keeps it from going past 127.
+        # Stochastic rounding can always round up; this margin keeps the code from exceeding 127.
         self._steps = np.float32(127 * (1 - 2**-20) if self._is_stochastic else 127)
         # The receiver's 127 x scale must not overflow.
         self._largest = np.nextafter(np.finfo(np.float32).max / np.float32(127), np.float32(0))
@@ -83,7 +82,7 @@ class Int8(Codec):
         return payload
 
     def _encode(self, values: np.ndarray, codes: np.ndarray) -> tuple[Buffer, np.ndarray, np.ndarray | None]:
-        """The payload, the scales, and a mask of the values in blocks that are not finite, None if all are finite.
+        """Return the payload, the scales, and a mask of the values in non-finite blocks (None if there are none).
 
         Args:
             codes: float32 (count,), receives the codes.
@@ -99,7 +98,7 @@ class Int8(Codec):
                 np.maximum(largest, -np.minimum.reduceat(values, starts), out=largest)
                 np.minimum(largest / self._steps, self._largest, out=scales)
                 scales[~np.isfinite(largest)] = np.nan
-                # A block so small that a step is not a normal number: the feedback keeps all of it until it has grown.
+                # If the step would be subnormal, send zeros. Error feedback keeps the block until it has grown.
                 scales[scales < _SMALLEST] = 0
             scale(values, np.where(scales > 0, 1 / scales, np.float32(0)), codes)
             if np.isnan(scales).any():
@@ -120,18 +119,18 @@ class Int8(Codec):
 
 
 def dither(values: np.ndarray) -> np.ndarray:
-    """Uniform numbers in (-0.5, 0.5) with mean 0, float32 (count,), the same for the same values."""
+    """Return zero-mean uniform noise in (-0.5, 0.5), float32 (count,), seeded from the values."""
     dice = np.random.SFC64(checksum(as_bytes(values))).random_raw(-(-values.size // 4))
-    # Four odd 16-bit numbers a draw: symmetric about zero, and never exactly half a step.
+    # Four odd 16-bit numbers per draw: symmetric about zero, and never exactly half a step.
     dice |= np.uint64(0x0001_0001_0001_0001)
     return np.multiply(dice.view(np.int16)[: values.size], np.float32(2**-16), dtype=np.float32)
 
 
 class Sign(Codec):
-    """A bit a value: plus or minus the mean size of the values of its block."""
+    """One bit per value: plus or minus the mean magnitude of its block."""
 
     name = "sign"
-    # Far fewer than an entry could hold, so that a chunk's values fit in a processor's cache.
+    # Far fewer than an entry could hold, so that a chunk's values fit in the CPU cache.
     chunk_values = CHUNK_BYTES
 
     def encoded_bytes(self, count: int) -> int:
@@ -151,7 +150,7 @@ class Sign(Codec):
         return payload
 
     def _encode(self, values: np.ndarray, sizes: np.ndarray) -> tuple[Buffer, np.ndarray]:
-        """The payload and the scales; `sizes` is scratch memory, float32 (count,)."""
+        """Return the payload and the scales. `sizes` is a float32 (count,) work buffer."""
         blocks = blocks_of(values.size)
         written = np.empty(self.encoded_bytes(values.size), dtype=np.uint8)
         scales = written[: 4 * blocks].view("<f4")
@@ -162,7 +161,7 @@ class Sign(Codec):
             with np.errstate(over="ignore", invalid="ignore"):
                 np.divide(np.add.reduceat(sizes, starts), counts, out=scales)
                 if not np.isfinite(scales).all():
-                    # The sum has overflowed although the values are finite.
+                    # The float32 sum may overflow although the values are finite.
                     scales[:] = np.add.reduceat(sizes, starts, dtype=np.float64) / counts
                     scales[~np.isfinite(scales)] = np.nan
         written[4 * blocks :] = np.packbits(np.signbit(values))
@@ -173,7 +172,7 @@ class Sign(Codec):
         scales = np.frombuffer(payload, dtype="<f4", count=blocks)
         signs = np.frombuffer(payload, dtype=np.uint8, offset=4 * blocks)
         whole = out.size // 8
-        # The eight signs of a byte at once, from a table.
+        # Decode eight signs per byte with a lookup table.
         np.take(SIGNS, signs[:whole], axis=0, out=out[: 8 * whole].reshape(whole, 8), mode="clip")
         if out.size % 8:
             out[8 * whole :] = SIGNS[signs[whole], : out.size % 8]

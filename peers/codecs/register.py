@@ -1,17 +1,17 @@
-"""The codecs by name. A new codec is a file in this folder, and a line in `build`.
+"""The codec registry. To add a codec, add a file to this package and a line to `build`.
 
-| name            | bytes a value | dropped |
-| --------------- | ------------- | ------- |
-| raw             | 4             | nothing |
-| float16         | 2             | all but 11 bits; the excess beyond 65,504 |
-| bfloat16        | 2             | all but 8 bits |
-| int8            | 1.004         | differences finer than 1/127 of the largest of 1,024 values |
-| int8_zstd       | about 0.8     | as int8 |
-| topk            | 5 x fraction  | all but the largest values |
-| sign            | 0.129         | all but the signs and the mean size of 1,024 values |
-| rank1 to rank32 | far fewer     | of each weight tensor all but its strongest columns and rows |
+| name            | bytes per value | keeps |
+| --------------- | --------------- | ----- |
+| raw             | 4               | everything |
+| float16         | 2               | 11 significant bits, and magnitudes up to 65,504 |
+| bfloat16        | 2               | 8 significant bits |
+| int8            | 1.004           | steps of 1/127 of the largest of 1,024 values |
+| int8_zstd       | about 0.8       | the same as int8 |
+| topk            | 5 x fraction    | the values of largest magnitude |
+| sign            | 0.129           | the signs, and the mean magnitude of 1,024 values |
+| rank1 to rank32 | far fewer       | a low-rank approximation of each weight tensor |
 
-Nothing that a lossy codec drops is lost: `peers.codecs.feedback` sends it later.
+What a lossy codec drops is not lost: `peers.codecs.feedback` sends it later.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ def build(
     shapes: Sequence[tuple[int, ...]] = (),
     cast: Cast = numpy_cast,
 ) -> Codec:
-    """A codec by its name; each takes the options that it has.
+    """Build a codec by name. Options that the codec does not use are ignored.
 
     Args:
-        fraction: of the values that topk sends, in (0, 1].
-        rounding: of int8 and int8_zstd, "nearest" (half to even) or "stochastic" (unbiased).
-        shapes: of the tensors in the vector, which rank1 to rank32 need.
-        cast: the conversion of float16 and bfloat16, where there is a faster one than numpy's.
+        fraction: the fraction of values that topk sends, in (0, 1].
+        rounding: for int8 and int8_zstd, "nearest" (half to even) or "stochastic" (unbiased).
+        shapes: the shapes of the tensors in the vector; required by rank1 to rank32.
+        cast: a faster conversion than numpy's for float16 and bfloat16.
 
     Raises:
-        ValueError: there is no such codec, fraction or rounding, or the shapes are missing.
+        ValueError: the name, fraction or rounding is invalid, or the shapes are missing.
     """
     codecs: dict[str, Callable[[], Codec]] = {
         "raw": Raw,
@@ -61,5 +61,5 @@ def build(
     return codecs[name]()
 
 
-# Codecs for any vector, with their usual options.
+# The codecs that work on any vector, with their default options.
 CODECS = {name: build(name) for name in ("raw", "float16", "bfloat16", "int8", "topk", "sign")}

@@ -1,8 +1,8 @@
-"""Some of the values, each with its position: usually the largest ones.
+"""Sparsification: send some values, usually the largest, with their positions.
 
-A payload is the k values in another codec, then their positions in the chunk in the code of Elias and Fano: of each
-position the lowest bits as they are, and of the rest the distances to the position before, in unary. This takes at most
-2 + log2(n / k) bits a position, and always the same number of bytes, so a receiver can check the size beforehand.
+A payload holds the k values in another codec, followed by their positions in Elias-Fano coding: the low bits of each
+position verbatim, and the gaps between the high parts in unary. This takes at most 2 + log2(n / k) bits per position,
+and always the same number of bytes, so a receiver can check the size in advance.
 
 Sources: Aji and Heafield, "Sparse Communication for Distributed Gradient Descent", EMNLP 2017; Stich et al.,
 "Sparsified SGD with Memory", NeurIPS 2018; Elias, "Efficient Storage and Retrieval by Content and Address of Static
@@ -21,21 +21,22 @@ from peers.errors import MessageError
 from peers.types import Buffer
 
 MAX_BLOCK = 2**22
-# Every 17th value is in the sample that finds the largest: an odd stride does not align with the rows of a matrix.
+# The threshold is estimated from every 17th value. An odd stride does not align with the rows of a matrix.
 STRIDE = 17
 
 
 class Sparse(Codec):
-    """Exactly ceil(fraction x count) values of each block: the largest by size, of equal ones the first.
+    """Sends exactly ceil(fraction x count) values of each block: the largest in magnitude, ties to the first.
 
-    A value that is not finite counts as larger than every finite one.
+    A non-finite value counts as larger than every finite one.
 
     Args:
-        fraction: of the values of a block, in (0, 1]; no header carries it, so sender and receiver must agree on it.
-        values: the codec of the values that travel.
-        rest: the other values as a receiver reads them. With NaN the sender chooses the values by `choose`, and
-            `encode` takes a vector with NaN in place of the others.
-        block: how many values compete with each other; None for as many as fill a chunk with values that travel.
+        fraction: the fraction of each block to send, in (0, 1]. No header carries it, so sender and receiver must agree
+            on it.
+        values: the codec for the values that are sent.
+        rest: what a receiver fills in for the other values. If it is NaN, the caller selects the values with `choose`,
+            and passes `encode` a vector with NaN in the other positions.
+        block: the block size for the selection; None for the size whose selected values fill one chunk.
     """
 
     name = "topk"
@@ -45,11 +46,11 @@ class Sparse(Codec):
         self._values = values
         self._rest = rest
         self._block = block or min(MAX_BLOCK, int(values.chunk_values / fraction))
-        # Whole blocks, so that the choice does not depend on the chunks.
+        # A multiple of the block size, so that the selection does not depend on the chunking.
         self.chunk_values = self._block * max(1, values.chunk_values // self._block)
 
     def sent(self, count: int) -> int:
-        """How many of `count` values travel."""
+        """Return how many of `count` values are sent."""
         blocks, last = divmod(count, self._block)
         return blocks * self._sent_of_block(self._block) + self._sent_of_block(last)
 
@@ -60,7 +61,7 @@ class Sparse(Codec):
         return self._values.encoded_bytes(self.sent(count)) + _positions_bytes(count, self.sent(count))
 
     def choose(self, scores: np.ndarray) -> np.ndarray:
-        """The positions, int64, ascending, that travel of a vector whose values have these scores, float32 (size,)."""
+        """Return the ascending int64 positions to send, given a float32 (size,) score for each value."""
         chosen = [np.arange(0)]
         for start in range(0, scores.size, self._block):
             block = scores[start : start + self._block]
@@ -73,7 +74,7 @@ class Sparse(Codec):
         is_missing, count = np.isnan(values), self.sent(values.size)
         positions = np.flatnonzero(~is_missing)
         if positions.size != count:
-            # Of a vector with too few values that are numbers, some NaN travel.
+            # If too few values are numbers, some NaNs are sent.
             positions = np.sort(np.argsort(is_missing, kind="stable")[:count])
         return self._write(values, positions)
 
@@ -103,7 +104,9 @@ class Sparse(Codec):
 
 
 def topk(fraction: float) -> Sparse:
-    """The codec of the largest values of each 65,536 (of a fraction near 1, of fewer), with zeros for the others.
+    """Return a codec that sends the largest values of each block, and decodes the others as zero.
+
+    A block has 65,536 values, or fewer for a fraction near 1.
 
     Raises:
         ValueError: the fraction is not in (0, 1].
@@ -114,14 +117,14 @@ def topk(fraction: float) -> Sparse:
 
 
 def largest(values: np.ndarray, count: int) -> np.ndarray:
-    """Ascending positions of the `count` largest by size, of equal ones the first, int64 (count,).
+    """Return the ascending positions of the `count` largest magnitudes, ties to the first; int64 (count,).
 
-    Partitioning a whole block is slow. Most of its values are far too small to be among the largest, and a sample
-    shows which; where the sample misleads, all values are partitioned, so the result is exact.
+    Partitioning a whole block is slow, so a threshold estimated from a sample first discards most values. If the
+    estimate is too high, all values are partitioned, so the result is exact.
     """
     if count == values.size:
         return np.arange(count)
-    # As integers, the sizes of floats are in order, and those of infinities and NaN come last.
+    # Viewed as integers, float magnitudes keep their order, with infinity and NaN last.
     sizes = values.view(np.uint32) & np.uint32(0x7FFFFFFF)
     positions = np.flatnonzero(sizes >= likely_bound(sizes, count))
     if positions.size < count:
@@ -136,7 +139,7 @@ def largest(values: np.ndarray, count: int) -> np.ndarray:
 
 
 def likely_bound(sizes: np.ndarray, count: int) -> np.uint32:
-    """A size that most likely `count` values, and only a few more, reach."""
+    """Estimate a magnitude that slightly more than `count` values reach, with high probability."""
     sample = sizes[::STRIDE]
     expected = count / STRIDE
     rank = min(sample.size, math.ceil(expected + 4 * math.sqrt(expected)) + 1)
@@ -145,7 +148,7 @@ def likely_bound(sizes: np.ndarray, count: int) -> np.uint32:
 
 
 def _low_bits(size: int, count: int) -> int:
-    """How many bits of each position are written as they are."""
+    """Return how many low bits of each position are stored verbatim."""
     return max(0, (size // count).bit_length() - 1)
 
 
@@ -157,12 +160,12 @@ def _positions_bytes(size: int, count: int) -> int:
 
 
 def _pack(positions: np.ndarray, size: int) -> list[np.ndarray]:
-    """The bytes of ascending positions below `size`, in two pieces; none where all positions are there."""
+    """Encode ascending positions below `size` as two byte arrays; none are needed if every position is sent."""
     count = positions.size
     if size == count:
         return []
     low = _low_bits(size, count)
-    # A row for each bit: numpy is several times slower with a row for each position.
+    # One row per bit: numpy is several times slower with one row per position.
     lowest = (positions >> np.arange(low)[:, None]).astype(np.uint8) & 1
     distances = np.zeros(count + ((size - 1) >> low), np.uint8)
     distances[(positions >> low) + np.arange(count)] = 1
@@ -170,7 +173,7 @@ def _pack(positions: np.ndarray, size: int) -> list[np.ndarray]:
 
 
 def _unpack(payload: Buffer, size: int, count: int) -> np.ndarray:
-    """Raises MessageError: no encoder writes such positions."""
+    """The inverse of `_pack`. Raises MessageError for invalid positions."""
     if size == count:
         return np.arange(count)
     low = _low_bits(size, count)

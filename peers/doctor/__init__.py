@@ -1,1 +1,1 @@
-"""Checks of a node."""
+"""Diagnostic checks of a Redis node."""

@@ -1,7 +1,7 @@
-"""The checks of a server: what it is, what we may do there, its memory and its disk, and how far away it is.
+"""Checks of a Redis server: its type, the user's permissions, memory, disk and latency.
 
-A check asks a node (`peers.doctor.node`), and returns a finding with its fix. Its findings bear the name of the
-function. UnseenError of a question is left to the caller.
+Each check queries a node (`peers.doctor.node`), and returns a finding that is named after the function and includes a
+fix. UnseenError propagates to the caller.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from peers.doctor.traces import left_over
 from peers.errors import UnseenError
 from peers.wording import term
 
-# More than a packet of any network.
+# Larger than any network's MTU.
 LARGE_BYTES = 20_000
-# The major versions from which on there are streams, and users that may write some keys and read others.
+# The major versions that introduced streams, and ACLs with separate read and write key patterns.
 STREAMS_SINCE, OWN_KEYS_SINCE = 5, 7
 # The commands that a worker uses at another host's node.
 READING = ("GET", "MGET", "XRANGE", "XREVRANGE", "XREAD", "HMGET")
-# The cost of allocating beyond the payload, and the memory of a server without any keys.
+# The allocator's overhead factor, and the memory of an empty server.
 MARGIN, EMPTY_BYTES = 1.25, 16 * 2**20
-# An answer of XREAD may take this many bytes, so a reader may be behind by as many.
+# An XREAD reply can be this large, so a reader's output buffer must hold as much.
 LEAST_BUFFER_BYTES = 8 * 2**20
 TIMES, MAX_OFFSET_S = 5, 0.5
 PINGS, MOST_PINGS_S, FAR_S = 20, 2.0, 0.1
 
 
-# --- the server, and our user ---------------------------------------------------------------------
+# --- server and ACL user --------------------------------------------------------------------------
 
 
 def mode(node: Node) -> Finding:
-    """Whether the server is a plain primary."""
+    """Check that the server is a standalone primary."""
     try:
         hello = node.hello()
         name, role = hello["mode"], hello.get("role", "")
@@ -61,9 +61,9 @@ def mode(node: Node) -> Finding:
 
 
 def packets(node: Node) -> Finding:
-    """Whether large messages arrive: a tunnel may swallow packets that are larger than its own, without a word."""
+    """Check that large messages arrive. A tunnel may silently drop packets that exceed its MTU."""
     node.ask("PING")
-    # A server in between may refuse the question, which shows that it came there.
+    # Even an error reply shows that the message arrived.
     node.may("PING", "-" * LARGE_BYTES)
     if node.gone:
         fix = "set a smaller MTU on both hosts, as in: ip link set dev DEVICE mtu 1280"
@@ -72,17 +72,17 @@ def packets(node: Node) -> Finding:
 
 
 def version(node: Node) -> Finding:
-    """The server and its version."""
+    """Check the server's product and version."""
     try:
         info = node.info()
         name = "valkey" if "valkey_version" in info else str(info.get("server_name", "redis"))
         number = str(info["valkey_version" if name == "valkey" else "redis_version"])
         if "used_memory" not in info:
-            # A stand-in has no memory in its INFO, and gives its true name only in HELLO.
+            # fakeredis reports no memory in INFO, and gives its real name only in HELLO.
             with contextlib.suppress(UnseenError):
                 name = node.hello()["server"]
     except UnseenError:
-        # A user without the right to INFO may say HELLO.
+        # A user that may not run INFO may still run HELLO.
         hello = node.hello()
         name, number = hello["server"], hello["version"]
     seen = printable(f"{name} {number}")
@@ -98,13 +98,13 @@ def version(node: Node) -> Finding:
 
 
 def clients(node: Node) -> Finding:
-    """Whether the server takes as many clients as the run has."""
+    """Check that `maxclients` is enough for the run."""
     info, needed = node.info(), node.visit.connections
     limit = int(info["maxclients"] if "maxclients" in info else node.config("maxclients"))
     others = 0
     if limit < int(info["connected_clients"]) + needed and not node.visit.is_secured:
-        # Some workers of this run may be there already. A connection that is a moment old has no name yet.
-        # A user without the right to CLIENT sees no others.
+        # Some of this run's workers may already be connected, and a brand-new connection has no name yet. A user that
+        # may not run CLIENT sees no other clients.
         with contextlib.suppress(UnseenError):
             ours = client_name(node.visit.run, 0).removesuffix("0")
             there = node.ask("CLIENT LIST")
@@ -120,7 +120,7 @@ def clients(node: Node) -> Finding:
 
 
 def access(node: Node) -> Finding:
-    """Our user, and the dangerous commands that it may call."""
+    """Check which dangerous commands the ACL user may run."""
     who = printable(f"user {node.user}")
     dangerous = {
         "CONFIG": ("CONFIG GET", "maxmemory"),
@@ -139,13 +139,13 @@ def access(node: Node) -> Finding:
 
 
 def reading(node: Node) -> Finding:
-    """Whether we may use each command that a worker uses at another host's node."""
+    """Check the permissions that a worker needs on another host's node."""
     node.refused = _refused_reads(node)
     return _rights(node)
 
 
 def writing(node: Node) -> Finding:
-    """Whether we may use each command that a worker uses at its own node; in a transaction: all write or none does."""
+    """Check the permissions that a worker needs on its own node. The test writes are one transaction."""
     string, stream, table = node.probes.values()
     keep_s = str(PROBE_S)
     refused_reads = _refused_reads(node)
@@ -166,7 +166,7 @@ def writing(node: Node) -> Finding:
         ]
     )
     if len(refused) > 1 and refused.get("EXEC", "").startswith(("EXECABORT", "ERR EXEC without")):
-        # Only the consequence of another refusal.
+        # EXEC failed only because another command was refused.
         del refused["EXEC"]
     node.refused = refused | refused_reads
     return _rights(node)
@@ -187,7 +187,7 @@ def _refused_reads(node: Node) -> dict[str, str]:
 
 
 def _rights(node: Node) -> Finding:
-    """The finding for the commands that were refused."""
+    """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
     may_not = []
     for name, why in node.refused.items():
@@ -210,7 +210,7 @@ def _rights(node: Node) -> Finding:
 
 
 def _set(node: Node, name: str, value: object) -> str:
-    """The fix that changes a setting of the server. It asks the server, so call it only for a finding that needs it."""
+    """Return the fix that changes a server setting. This queries the server, so call it only when needed."""
     if node.may_configure:
         return f"redis-cli CONFIG SET {name} {value}"
     return f"set {name} to {value} in the parameter group of the service, or in redis.conf"
@@ -220,15 +220,15 @@ def _set(node: Node, name: str, value: object) -> str:
 
 
 def maxmemory(node: Node) -> Finding:
-    """Whether there is enough memory for the run beside the keys of others."""
+    """Check that there is enough memory for the run, in addition to other keys."""
     info, needed_bytes = node.info(), node.visit.needed_bytes
     limit_bytes, used_bytes = int(info["maxmemory"]), int(info["used_memory"])
     system_bytes = int(info.get("total_system_memory", 0))
     if node.own_bytes is None and node.visit.is_secured:
-        # This user may not look through the keys: all of them may be the run's own.
+        # This user may not scan the keys, so assume that all belong to the run.
         node.own_bytes = used_bytes
     if node.own_bytes is None and 0 < limit_bytes < needed_bytes + used_bytes:
-        # It takes a while to look through the keys, and mostly the answer needs no look.
+        # Scanning the keys is slow, so it is done only when the result matters.
         with contextlib.suppress(UnseenError):
             left_over(node)
     others_bytes = max(0, used_bytes - (node.own_bytes or 0))
@@ -249,7 +249,7 @@ def maxmemory(node: Node) -> Finding:
 
 
 def policy(node: Node) -> Finding:
-    """The policy of a full server: only refusing is acceptable, since every other policy deletes keys of ours."""
+    """Check that the eviction policy is `noeviction`: every other policy can delete the run's keys."""
     info = node.info()
     name, has_limit = str(info["maxmemory_policy"]), int(info["maxmemory"]) > 0
     if name == "noeviction":
@@ -259,9 +259,9 @@ def policy(node: Node) -> Finding:
 
 
 def output_buffer(node: Node) -> Finding:
-    """The limit on the answers that a client has asked for and does not read."""
+    """Check the limit on a client's unread replies."""
     setting = node.config("client-output-buffer-limit")
-    # The largest answer: entries of every worker there, or a chunk of a state.
+    # The largest reply: one entry from each worker on the node, or a chunk of a state.
     largest_bytes = max(REPLY_BYTES, len(node.visit.workers) * CHUNK_BYTES) + CHUNK_BYTES
     fix = partial(_set, node, "client-output-buffer-limit", "'normal 64mb 32mb 5'")
     words = setting.split()
@@ -281,7 +281,7 @@ def output_buffer(node: Node) -> Finding:
 
 
 def persistence(node: Node) -> Finding:
-    """The entries that a crash of the server loses, and whether a full disk stops the server."""
+    """Report what a crash of the server loses, and whether a full disk stops it."""
     config = {}
     for name in ("save", "appendfsync", "stop-writes-on-bgsave-error"):
         with contextlib.suppress(UnseenError):
@@ -310,18 +310,18 @@ def persistence(node: Node) -> Finding:
     return Finding("persistence", OK, seen)
 
 
-# --- distance -------------------------------------------------------------------------------------
+# --- clock and latency ----------------------------------------------------------------------------
 
 
 def clock(node: Node) -> Finding:
-    """How far the node's clock is from ours."""
+    """Measure the offset of the node's clock from this host's."""
     samples = []
     for _ in range(TIMES):
         before = time.time()
         seconds, microseconds = node.ask("TIME")
         after = time.time()
         samples.append((after - before, seconds + microseconds / 1e6 - (before + after) / 2))
-    # The quickest answer is the one that subtracting half of its time corrects best.
+    # The sample with the shortest round trip has the smallest error.
     _, offset_s = min(samples)
     seen = f"{abs(offset_s):.3f} s {'ahead of' if offset_s > 0 else 'behind'} ours"
     if abs(offset_s) <= MAX_OFFSET_S:
@@ -331,7 +331,7 @@ def clock(node: Node) -> Finding:
 
 
 def round_trip(node: Node) -> Finding:
-    """The round-trip time of some PINGs."""
+    """Measure the round-trip time with PINGs."""
     times_s: list[float] = []
     while len(times_s) < PINGS and sum(times_s) < MOST_PINGS_S:
         began = time.perf_counter()

@@ -1,9 +1,9 @@
-"""The checks of one node: what its Redis tells of itself, what its user may do there, and how far away it is.
+"""Runs the checks of one node: its Redis configuration, the user's permissions, and the network.
 
-A new check is a function (`peers.doctor.checks`) and a line of `CHECKS`. The checks change nothing on the node. To see
-whether writing is allowed, and how fast it is, they write a few keys under the run's own prefix, which expire after a
-minute and are deleted before `look` returns. A question that the server refuses costs its own line and no other. A
-server that stops answering is not asked again, so a node costs at most a few seconds.
+To add a check, write a function in `peers.doctor.checks` and list it in `CHECKS`. The checks change no settings on the
+node. To test write permission and speed, they write a few keys under the run's own prefix, which expire after a minute
+and are deleted before `look` returns. A refused query affects only its own finding. A server that stops responding is
+not queried again, so a node takes at most a few seconds.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from peers.wording import fix_for
 
 Check = Callable[[Node], Finding | list[Finding]]
 
-# In the order in which a person reads them; later checks need facts of earlier ones.
+# In report order. Later checks use results of earlier ones.
 CHECKS: tuple[Check, ...] = (
     mode,
     packets,
@@ -58,23 +58,23 @@ CHECKS: tuple[Check, ...] = (
     round_trip,
     goodput,
 )
-# Before a worker starts, it makes these checks of its own node, and those of another host's node, which it only reads.
+# The checks that a starting worker runs on its own node, and on the nodes that it only reads.
 OF_OUR_NODE: tuple[Check, ...] = (mode, packets, version, clients, writing, maxmemory, policy, output_buffer)
 OF_A_PEER: tuple[Check, ...] = (mode, packets, clients, reading)
 
 
 def admit(client: redis.Redis, visit: Visit) -> None:
-    """Check that a node can serve the run, before a worker starts; a fact that the server hides refuses nothing.
+    """Check that a node can serve the run, before a worker starts. A check that cannot be run does not fail.
 
     Args:
-        client: has answered; stays open.
+        client: a connected client, which stays open.
 
     Raises:
         UnreachableError: the first check that failed, with its fix.
     """
     node = Node(client, visit)
     for check in OF_OUR_NODE if visit.is_own else OF_A_PEER:
-        # The user of a worker may not ask for this, and the redis.conf that comes with the user sets it.
+        # A worker's ACL user may not query this setting; the generated redis.conf sets it.
         if check is output_buffer and visit.is_secured:
             continue
         for finding in _findings_of(check, node):
@@ -84,7 +84,7 @@ def admit(client: redis.Redis, visit: Visit) -> None:
 
 
 def look(visit: Visit) -> list[Finding]:
-    """All checks of a node, in the order in which a person reads them; no error of the server is raised."""
+    """Run all checks of a node, in report order. Server errors become findings."""
     url = RedisUrl.of(visit.url)
     try:
         client = connect(url.far, 0.0, access=visit.access)
@@ -103,7 +103,7 @@ def look(visit: Visit) -> list[Finding]:
 
 
 def _near(url: str, access: Access) -> Finding:
-    """The socket by which this host's own worker reaches its node."""
+    """Check the Unix socket through which this host's worker reaches its node."""
     address = str(RedisUrl.of(url))
     try:
         disconnect(connect(url, 0.0, access=access))
@@ -113,7 +113,7 @@ def _near(url: str, access: Access) -> Finding:
 
 
 def unreachable(check: str, error: SetupError, address: str) -> Finding:
-    """The cause for which no server answered, or was asked; `address` is that of the node, without its password."""
+    """Build the finding for a failed connection. `address` is the node's address without its password."""
     if isinstance(error, UnreachableError):
         return Finding(check, FAIL, printable(f"{address}: {error.seen}"), printable(error.fix))
     return Finding(

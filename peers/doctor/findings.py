@@ -1,4 +1,4 @@
-"""A finding: one line of what the doctor tells a person."""
+"""A finding: one line of the doctor's report."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ class Finding(NamedTuple):
 
     Attributes:
         check: name of the check.
-        state: `ok`, `warn` (training works, but a person should know something) or `fail` (training will not work).
-        seen: one printable line.
-        fix: the command to type or the argument to change; empty where nothing has to be done.
+        state: `ok`, `warn` (training works, but needs attention) or `fail` (training will not work).
+        seen: what was observed, as one printable line.
+        fix: the command to run or the argument to change; empty if there is nothing to do.
     """
 
     check: str
@@ -24,5 +24,5 @@ class Finding(NamedTuple):
 
 
 def mib(count: float) -> str:
-    """Bytes, formatted for a person."""
+    """Format a byte count in MiB or GiB."""
     return f"{count / 2**30:,.1f} GiB" if count >= 2**30 else f"{count / 2**20:,.1f} MiB"

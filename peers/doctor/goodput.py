@@ -1,4 +1,4 @@
-"""The check of the wire: how fast a server takes entries and gives them back, with few bytes and in little time."""
+"""A short throughput test: how fast a server accepts and returns entries."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from peers.doctor.node import PROBE_S, Node
 from peers.errors import UnseenError
 from peers.wording import term
 
-# The limits each way: bytes enough for a fast wire, and a time limit for a slow one.
+# The limits per direction: enough bytes to measure a fast link, and a time limit for a slow one.
 TRANSFER_BYTES, TRANSFER_S = 4 * 2**20, 1.0
-# After a batch that took less time than this comes a larger one, up to this many entries.
+# The batch size doubles, up to MOST_ENTRIES, while a batch takes less than QUICK_S.
 QUICK_S, MOST_ENTRIES = 0.2, 8
 
-# The bytes of a step should be on the wire for less than this.
+# Warn if transferring one step's data takes longer than this.
 SLOW_S = 0.25
 
 
 def goodput(node: Node) -> Finding:
-    """How much the wire carries, and how long the bytes of a step take on it."""
+    """Measure the throughput, and estimate the transfer time of one step's data."""
     stream, step_bytes = node.probes["stream"], node.visit.step_bytes
     refusals = [node.refused[name] for name in ("XADD", "EXPIRE", "XRANGE") if name in node.refused]
     why_not = refusals[0] if refusals else _no_room(node)
     write_bytes_s = None
     if why_not:
-        # The entries of a running group of workers can be read instead.
+        # If writing is impossible, measure by reading the streams of running workers.
         streams = [node.keys.out(lease.worker, lease.incarnation) for lease in node.leases]
         read_bytes_s = read_rate(node, streams)
     else:
@@ -70,7 +70,7 @@ def _speed(bytes_s: float) -> str:
 
 
 def _no_room(node: Node) -> str:
-    """Why nothing must be written: the node of a running group could become full. Empty where there is room."""
+    """Return why the test must not write (it could fill a node that is in use), or "" if there is room."""
     try:
         limit_bytes, used_bytes = int(node.info()["maxmemory"]), int(node.info()["used_memory"])
     except (UnseenError, KeyError, ValueError):
@@ -79,11 +79,11 @@ def _no_room(node: Node) -> str:
 
 
 def write_rate(node: Node, key: str) -> float | None:
-    """Bytes a second at which a new stream takes entries. It expires by itself."""
+    """Measure the write rate in bytes per second, on a new stream that expires."""
     payload = os.urandom(CHUNK_BYTES)
 
     def begin(client: Any) -> None:
-        # Both or none: a stream without an expiry would stay.
+        # One transaction, so that the stream never exists without an expiry.
         pipeline = client.pipeline().xadd(key, {"d": b"1"}, id="1-0")
         pipeline.expire(key, PROBE_S).execute()
 
@@ -102,7 +102,7 @@ def write_rate(node: Node, key: str) -> float | None:
 
 
 def read_rate(node: Node, keys: list[str]) -> float | None:
-    """Bytes a second at which these streams can be read; None if they are empty."""
+    """Measure the read rate of these streams in bytes per second; None if they are empty."""
     wanted = [1]
 
     def sizes() -> Iterator[int]:
@@ -122,10 +122,10 @@ def read_rate(node: Node, keys: list[str]) -> float | None:
 
 
 def packing_pays_below(values: int = 255 * 1024) -> float:
-    """Bytes a second of a wire below which this machine saves time by sending int8_zstd instead of int8.
+    """Estimate the link speed, in bytes per second, below which int8_zstd is faster than int8 on this machine.
 
-    The sample packs as differences of a GAN's weights do, to four fifths (benchmarks/entropy.py). The packing and the
-    unpacking cost processor time; the bytes that are missing save the wire's.
+    The sample compresses to four fifths, like the weight differences of a GAN (benchmarks/entropy.py). Compression and
+    decompression cost CPU time, and the saved bytes save transfer time.
     """
     plain = Int8().encode(np.random.default_rng(0).laplace(size=values).astype(np.float32))
     began = time.perf_counter()
@@ -135,7 +135,7 @@ def packing_pays_below(values: int = 255 * 1024) -> float:
 
 
 def _rate(move: Callable[[int], int]) -> float | None:
-    """Bytes a second of `move(entries)`, which is called until the limits are reached; None if it moves nothing."""
+    """Call `move(entries)` until a limit is reached, and return bytes per second; None if it moves nothing."""
     total, count, began = 0, 1, time.perf_counter()
     while True:
         before = time.perf_counter()

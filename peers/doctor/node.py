@@ -1,4 +1,4 @@
-"""One node that has answered: gets one question after the other, and none after it has stopped answering."""
+"""A connected node under inspection. Queries stop once the server fails to respond."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ Answer = TypeVar("Answer")
 
 @dataclass(frozen=True)
 class Visit:
-    """A visit of the doctor, or of a worker that starts: the node, and the facts of the run that the checks need.
+    """The input of the checks: a node, and what the run requires of it.
 
     Attributes:
-        url: as the run has it; `?socket=PATH` counts where the node is our own.
+        url: as configured; `?socket=PATH` applies if the node is this host's.
         run: name of the run.
-        workers: the workers whose node it is.
+        workers: the workers that write to this node.
         is_own: whether it is this host's node.
         needed_bytes: payload that the run may keep there.
-        step_bytes: the bytes that one peer reads from there in a step.
-        lease_s, beat_s: how long a lease lasts, and how often it is renewed.
-        is_dead: whether the process that wrote a lease is certainly gone.
+        step_bytes: the bytes that one peer reads from it per step.
+        lease_s, beat_s: the lease duration, and the heartbeat interval.
+        is_dead: returns whether the process that wrote a lease is known to have exited.
         readers: how many workers of the run read this node.
-        access: our credentials for the node, and the authority that we trust.
-        run_key: the key of the run; None for none.
-        worker: the one whose user we are, where each has its own; None for the first of `workers`.
+        access: the credentials for the node, and the trusted CA.
+        run_key: the run key, or None.
+        worker: the worker whose ACL user is used, if each has its own; None for the first of `workers`.
     """
 
     url: str
@@ -58,7 +58,7 @@ class Visit:
 
     @property
     def writer(self) -> int:
-        """The worker under whose name we may write, if we may at all."""
+        """The worker under whose prefix the checks try to write."""
         return self.worker if self.worker in self.workers else self.workers[0]
 
     @property
@@ -68,24 +68,25 @@ class Visit:
 
     @property
     def is_secured(self) -> bool:
-        """Whether our user there has the rights of a worker and INFO, and no more."""
+        """Whether the ACL user has only a worker's permissions, plus INFO."""
         return self.access.is_used_for(self.url)
 
 
 class Node:
-    """The questions to one server, and the answers that later checks need.
+    """Queries one server, and caches the results that later checks need.
 
     Args:
         client: connected to the server.
-        visit: the node and the facts of the run.
+        visit: the node, and what the run requires of it.
 
     Attributes:
-        gone: why the server answers no more; empty as long as it answers.
+        gone: why the server stopped responding; empty while it responds.
         keys: names of the run's keys.
-        probes: by type, the keys that are written to see whether that is allowed.
-        refused: by command, the reason of the refusal; of the checks `reading` and `writing`.
-        leases: of the node's own workers; of the check `run`.
-        own_bytes: of all keys of the run whose size the server shows; of the check `left_over`, None before it.
+        probes: the keys that test write permission, by Redis type.
+        refused: the error for each refused command; set by the checks `reading` and `writing`.
+        leases: the leases of the node's own workers; set by the check `run`.
+        own_bytes: the total size of the run's keys, as far as the server reports it; set by the check `left_over`, None
+            before.
     """
 
     def __init__(self, client: redis.Redis, visit: Visit):
@@ -105,7 +106,7 @@ class Node:
             raise UnseenError(self.gone)
 
     def use(self, question: Callable[[redis.Redis], Answer]) -> Answer:
-        """The answer to a question that is put to the client. Raises UnseenError."""
+        """Call `question` with the client, and convert its errors to UnseenError."""
         self.check()
         try:
             return question(self._client)
@@ -116,11 +117,11 @@ class Node:
             raise UnseenError(quote(error)) from None
 
     def ask(self, *words: str) -> Any:
-        """The answer to a command, in the types of redis-py. Raises UnseenError."""
+        """Run a command and return redis-py's result. Raises UnseenError."""
         return self.use(lambda client: client.execute_command(*words))  # type: ignore[no-untyped-call]
 
     def may(self, *words: str) -> bool:
-        """Whether a command is answered."""
+        """Whether a command succeeds."""
         try:
             self.ask(*words)
             return True
@@ -128,7 +129,7 @@ class Node:
             return False
 
     def refusals(self, commands: Sequence[tuple[str, ...]]) -> dict[str, str]:
-        """Send several commands in one piece; the server's words by the name of each command that it refuses.
+        """Send pipelined commands, and return the server's error for each refused one, by command name.
 
         Raises:
             UnseenError: the server has stopped answering.
@@ -149,7 +150,7 @@ class Node:
 
         return self.use(send)
 
-    # --- questions of several checks, each of which travels once --------------------------------------
+    # --- cached queries that several checks share -----------------------------------------------------
 
     def _ask_once(self, *words: str) -> Any:
         self.check()
@@ -158,12 +159,12 @@ class Node:
         return self._answers[words]
 
     def info(self) -> dict[str, Any]:
-        """The figures of the server. Raises UnseenError."""
+        """Return the result of INFO. Raises UnseenError."""
         figures: dict[str, Any] = self._ask_once("INFO")
         return figures
 
     def hello(self) -> dict[str, str]:
-        """The facts that the server gives to every user, whatever its rights. Raises UnseenError."""
+        """Return the result of HELLO, which every user may run. Raises UnseenError."""
         words = self._ask_once("HELLO")[:12]
         return {text(name): text(value) for name, value in zip(words[::2], words[1::2], strict=True)}
 
@@ -173,16 +174,16 @@ class Node:
 
     @functools.cached_property
     def may_configure(self) -> bool:
-        """Whether our user may use CONFIG, which is closed at a managed service and to the user of a worker."""
+        """Whether the user may run CONFIG. Managed services and a worker's ACL user deny it."""
         return not self.visit.is_secured and self.may("CONFIG GET", "maxmemory")
 
     @functools.cached_property
     def user(self) -> str:
-        """Our user there."""
+        """The name of the ACL user."""
         try:
             return text(self.ask("ACL WHOAMI"))
         except UnseenError:
-            # Where ACL is closed to us, our user is the one of the URL.
+            # If ACL is denied, use the user name from the URL.
             return str(self.login.get("username") or "default")
 
     @property
@@ -192,5 +193,5 @@ class Node:
 
 
 def text(value: Any) -> str:
-    """A server's text as str."""
+    """Convert a reply value to str."""
     return printable(value) if isinstance(value, bytes) else str(value)

@@ -1,4 +1,4 @@
-"""The checks for other workers of the run's name: their leases, and the keys that older runs have left."""
+"""Checks for other users of the run's name: existing leases, and keys left by earlier runs."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ SCAN_S = 2.0
 
 
 def run(node: Node) -> list[Finding]:
-    """Whether a run of this name is going on, and the leases of dead workers: a line each."""
+    """Report whether a run of this name is active, with one finding for each live or dead worker's lease."""
     visit = node.visit
-    # The numbers beyond this run's are those of a run with more workers.
+    # Also search higher worker numbers, which belong to a run with more workers.
     numbers = range(max(visit.workers) + 1 + MORE_WORKERS)
     values = node.ask("MGET", *map(node.keys.lease, numbers))
     authenticator = Authenticator(visit.run_key, node.keys, lambda line: None)
@@ -49,7 +49,7 @@ def run(node: Node) -> list[Finding]:
 
 
 def _holder(node: Node, lease: Lease) -> Finding:
-    """A worker of this node, alive or dead."""
+    """Build the finding for one lease on this node."""
     visit = node.visit
     left_s = node.ask("PTTL", node.keys.lease(lease.worker)) / 1000
     silent_s = max(0.0, visit.lease_s - left_s)
@@ -66,7 +66,7 @@ def _who(lease: Lease) -> str:
 
 
 def left_over(node: Node) -> Finding:
-    """Keys of this run's name that belong to no living worker."""
+    """Report keys under this run's name that belong to no live worker."""
     live = [f"degan:{node.visit.run}:{lease.worker}:{lease.incarnation}:" for lease in node.leases]
     leases = [node.keys.lease(lease.worker) for lease in node.leases]
     own_bytes, old_bytes, old_keys = 0, 0, 0
@@ -97,13 +97,13 @@ def left_over(node: Node) -> Finding:
 
 
 def _keys(node: Node) -> Iterator[str]:
-    """The keys of the run, each once, for two seconds at most. Raises UnseenError."""
+    """Yield the run's keys without duplicates, for at most two seconds. Raises UnseenError."""
     cursor, deadline = 0, time.monotonic() + SCAN_S
     seen: set[str] = set()
     while time.monotonic() < deadline:
         cursor, keys = node.ask("SCAN", str(cursor), "MATCH", node.keys.everything(), "COUNT", "1000")
         for key in map(text, keys):
-            # On a far node, the questions about each key take longer than the scan.
+            # On a distant node, the caller's queries about each key take longer than the scan.
             if key not in seen and time.monotonic() < deadline:
                 seen.add(key)
                 yield key

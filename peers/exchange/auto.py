@@ -1,21 +1,19 @@
-"""`parts: auto`: the fewest parts with which publishing and reading fit into the time of a step.
+"""`parts: auto`: the fewest parts for which publishing and reading fit into the time of a step.
 
-Each worker measures how long its steps compute and how long its wire is busy. It proposes the number of
-parts that would suit it, and writes its proposal into the header of every part that it sends. Every so many steps,
-where a cycle of parts is complete so that no part waits longer for its turn, all workers look at the
-proposals of one and the same past round, which the staleness bound has made them all have, and the largest
-proposal wins: the slowest wire decides, all workers decide alike, and no worker had to ask.
+Each worker measures its compute time per step and how long its link is busy. It proposes a number of parts in the
+header of every part that it sends. Decisions are made periodically, at the end of a cycle of parts so that no part is
+delayed. All workers then read the proposals of the same past round, which the staleness bound guarantees they have, and
+the largest proposal wins. The slowest link decides, and all workers agree without extra messages.
 
-A wire that is hardly used looks faster than it is: a shaper lets a burst pass before a queue builds up. And more
-bytes also cost processor time that a busy machine does not have. So parts become fewer by one halving at a time, and
-not where the training thread has to queue for a processor. If steps then take longer than before, the halving is
-taken back. A number that has turned out too small is not tried again soon; each time the wait is twice as long.
+A lightly used link looks faster than it is, because a traffic shaper lets bursts through. More bytes also cost CPU
+time, which a busy machine lacks. The number of parts is therefore only halved once per decision, and not while the
+training thread waits for a CPU. If steps then get slower, the halving is undone. A number that proved too small is
+retried with exponential backoff.
 
-What always holds: with equal members two workers change to the same number after the same step. The header
-of a part names its slice. So the others still understand a worker that decided otherwise (because it
-dropped a member in that very round), until the next decision makes them alike again.
-
-Without a bound (slack None) there is no such common round; each worker looks at the newest proposals it has.
+Invariant: workers with the same membership switch to the same number after the same step. A part's header names its
+slice, so a worker that decided differently (because it dropped a member in that round) is still understood until the
+next decision realigns it. Without a bound (slack None) there is no common round, and each worker uses the latest
+proposals that it has.
 """
 
 from __future__ import annotations
@@ -27,24 +25,24 @@ from typing import Any
 from peers.vectors.partition import Schedule
 
 CHOICES = (1, 2, 4, 8, 16, 32, 64)
-# Neither so few that a slow wire blocks the first steps for minutes, nor so many that the first rounds teach nothing.
+# With fewer parts a slow link blocks the first steps for minutes; with more, the first measurements say little.
 FIRST = 8
 EARLY_STEPS, EVERY_STEPS = 16, 50
-# How much of a step the wire may be busy, and how much room it must have left before parts become fewer.
+# The fraction of a step for which the link may be busy, and the headroom required before halving the parts.
 SHARE, ROOM = 0.8, 1.5
-# How much longer a step may take with fewer parts: more bytes cost more than the wire's time.
+# The tolerated slowdown after a halving, because more bytes cost more than transfer time.
 SLOWER = 1.05
-# How much of its own work a training thread may spend queueing before all processors count as taken.
+# The CPUs count as saturated once the training thread spends this fraction of its compute time in the run queue.
 CROWDED = 0.1
-# For how many steps a number that was too small is not tried again, at first.
+# The initial backoff, in steps, for a number of parts that proved too small.
 REST_STEPS = 500
 
 
 class AutoParts:
-    """Measures, proposes and decides; knows no wire. `note` may be called from any thread.
+    """Measures, proposes and decides the number of parts. No I/O; `note` is thread-safe.
 
     Args:
-        slack: the staleness bound in steps, None for none.
+        slack: the staleness bound in steps; None for unbounded.
     """
 
     def __init__(self, slack: int | None):
@@ -53,29 +51,29 @@ class AutoParts:
         # Round -> worker -> proposal.
         self._proposals: dict[int, dict[int, int]] = {}
         self._proposal = FIRST
-        # The values of the last `measure`, in seconds: our own work, queueing, reading, publishing, and the time.
+        # The arguments of the last `measure`, in seconds: compute, run queue, reading, publishing, and the clock.
         self._before = (0.0, 0.0, 0.0, 0.0, 0.0)
-        # Since the last decision. Step by step: the seconds of our own work, and of the whole step. In sum: the wire's
-        # busy time, and the part of our own work that was spent queueing.
+        # Since the last decision. Per step: the compute time and the wall time. In total: the link's busy time, and the
+        # part of the compute time spent in the run queue.
         self._computed_s: list[float] = []
         self._took_s: list[float] = []
         self._busy_s = self._queued_s = 0.0
-        # The seconds of a step before parts became fewer, until that change has been checked.
+        # The step time before the last halving, until that halving has been evaluated.
         self._took_before_s: float | None = None
         self._steps = 0
-        # Per number of parts that was too small: until which step it is not tried again, and for how many steps.
+        # For each number of parts that proved too small: the step at which its backoff ends, and the backoff's length.
         self._resting: dict[int, tuple[int, int]] = {}
 
     def measure(
         self, schedule: Schedule, computed_s: float, queued_s: float, read_s: float, publish_s: float, now_s: float
     ) -> None:
-        """Measure a step that has ended, and make the proposal.
+        """Record a finished step, and update the proposal.
 
         Args:
-            computed_s: seconds of our own work since the start.
-            queued_s: seconds since the start in which our thread was ready and had no processor.
-            read_s, publish_s: seconds since the start in which that way of the wire was busy.
-            now_s: seconds, monotonic.
+            computed_s: cumulative compute time.
+            queued_s: cumulative time that the training thread was runnable but had no CPU.
+            read_s, publish_s: cumulative busy time of the link in each direction.
+            now_s: the monotonic time.
         """
         now = (computed_s, queued_s, read_s, publish_s, now_s)
         computed_s, queued_s, *busy_s, took_s = (
@@ -85,11 +83,11 @@ class AutoParts:
         self._steps += 1
         self._computed_s.append(computed_s)
         self._took_s.append(took_s)
-        # Both ways are busy at the same time, so the busier one counts.
+        # The link is full duplex, so the busier direction counts.
         self._busy_s += max(busy_s)
-        # Queueing before the first step was no part of our own work.
+        # Queueing before the first step is not part of the compute time.
         self._queued_s += queued_s if self._steps > 1 else 0.0
-        # Medians, because evaluating between two steps is not work on a step.
+        # The median ignores the occasional evaluation between two steps.
         share = self._busy_s / len(self._took_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
         fewer, is_crowded = max(1, schedule.parts // 2), self._queued_s > CROWDED * sum(self._computed_s)
         if share > 1:
@@ -104,23 +102,23 @@ class AutoParts:
             self._proposal = schedule.parts
 
     def _is_slower(self) -> bool:
-        """Whether steps take longer than before parts became fewer, however busy the wire is."""
+        """Whether steps are slower than before the last halving, regardless of the link's load."""
         if self._took_before_s is None or len(self._took_s) < EARLY_STEPS:
             return False
         return statistics.median(self._took_s) > SLOWER * self._took_before_s
 
     @property
     def proposal(self) -> int:
-        """The number of parts that would suit us, by the measurements so far."""
+        """The best number of parts for this worker, according to the measurements so far."""
         return self._proposal
 
     def note(self, worker: int, round: int, proposal: float) -> None:
-        """Note a worker's proposal from the header of a round; a number that is no choice counts as the next larger."""
+        """Record a worker's proposal from a round's header, rounded up to one of `CHOICES`."""
         with self._lock:
             self._proposals.setdefault(round, {})[worker] = _smallest(proposal)
 
     def decide(self, schedule: Schedule, step: int) -> Schedule:
-        """After a step: the schedule from the next step on; the same one if nothing changes."""
+        """Return the schedule that applies after `step`; the same object if nothing changes."""
         if not self._is_due(schedule, step - schedule.since):
             return schedule
         with self._lock:
@@ -142,7 +140,7 @@ class AutoParts:
         return schedule if parts == schedule.parts else schedule.changed(parts, step)
 
     def _is_due(self, schedule: Schedule, steps: int) -> bool:
-        # Only where a cycle of parts ends; and the proposals of the round must be of this schedule.
+        # Decide only at the end of a cycle, and only from proposals that were made under this schedule.
         early, every = (
             -(-max(least, (self._slack or 0) + 1) // schedule.parts) * schedule.parts
             for least in (EARLY_STEPS, EVERY_STEPS)
@@ -150,7 +148,7 @@ class AutoParts:
         return steps % every == 0 or not schedule.since and steps == early
 
     def to_plain(self, schedule: Schedule) -> dict[str, Any]:
-        """The schedule in force, and the proposals of later decisions, for a checkpoint or a joiner."""
+        """Serialise the current schedule and the pending proposals, for a checkpoint or a joining worker."""
         with self._lock:
             proposals = [
                 [round, worker, proposal]
@@ -163,7 +161,7 @@ class AutoParts:
         """The inverse of `to_plain`.
 
         Raises:
-            KeyError, ValueError, TypeError: the map is none that `to_plain` makes.
+            KeyError, ValueError, TypeError: `plain` is not a result of `to_plain`.
         """
         for round, worker, proposal in plain["proposals"]:
             self.note(int(worker), int(round), float(proposal))
@@ -177,7 +175,7 @@ def _smallest(needed: float) -> int:
 
 
 def queued_s() -> float:
-    """Seconds since its start in which this thread was ready and had no processor; 0 where the kernel does not count.
+    """Return this thread's cumulative run-queue time in seconds; 0 if the kernel does not report it.
 
     Source: Linux, Documentation/scheduler/sched-stats.rst, the second number of a task's schedstat.
     """

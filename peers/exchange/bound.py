@@ -1,15 +1,15 @@
-"""The staleness bound (SSP): for how long a worker waits for its peers in a round.
+"""The staleness bound (SSP): how long a worker waits for its peers in a round.
 
-A peer's clock is the newest of its rounds that has come whole. Round t may be applied when the clock of each peer that
-takes part is at least t - slack. Slack 0 is synchronous training; slack None never waits. Every worker judges by the
-messages that it has itself received: there is no referee.
+A peer's clock is its latest completely received round. Round t may be applied once every participating peer's clock is
+at least t - slack. Slack 0 is synchronous training; slack None never waits. Each worker decides from the messages that
+it has received; there is no coordinator.
 
-A network can split, and then each side drops the other. With `min_peers` the smaller side is a minority: it pauses
-until the others are back. A worker that finds most peers further ahead than a peer that awaits it can be has been
-dropped without noticing: it takes their state, so that there is one line of training.
+In a network partition each side drops the other. With `min_peers`, the smaller side pauses until the others are back. A
+worker that finds most peers further ahead than the bound allows has been dropped without noticing. It then adopts their
+state, so that training does not fork.
 
-What always holds: a clock never goes back within one membership; with n workers of which each obeys the bound, no
-worker leads another by more than slack + 1 rounds.
+Invariants: a clock never decreases within one membership. If all workers obey the bound, none leads another by more
+than slack + 1 rounds.
 
 Source: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", NIPS 2013, section
 3; the parameter server's global clock is replaced by local ones.
@@ -22,26 +22,26 @@ from peers.session.roster import Roster
 
 
 class Bound:
-    """The bound of one worker.
+    """One worker's staleness bound.
 
     Args:
-        roster: the clocks of the peers, and the place to wait.
-        slack: how many rounds a peer may be behind; None for no bound.
-        lead: how many rounds a peer that awaits us can be ahead; None if no peer is awaited.
-        min_peers: with fewer peers a worker is in a minority.
+        roster: the peers' clocks; the main thread waits on it.
+        slack: how many rounds a peer may lag; None for unbounded.
+        lead: how far ahead a peer can be while it still waits for this worker; None if peers never wait.
+        min_peers: with fewer peers, this worker is on the minority side of a partition.
 
     Attributes:
-        is_replaying: True until all entries have been read that the streams had when this worker was started again.
+        is_replaying: True after a restart, until the entries that existed at that time have been read.
     """
 
     def __init__(self, roster: Roster, slack: int | None, lead: int | None = None, min_peers: int = 0):
         self._roster, self.slack, self._lead, self._min_peers = roster, slack, lead, min_peers
         self.is_replaying = False
-        # Whether we have been where the others can await us since this incarnation began.
+        # Whether this incarnation has caught up far enough for the others to wait for it.
         self._is_caught_up = False
 
     def awaited(self, round: int, slack: int | None = None) -> list[int]:
-        """The peers that hold up `round`, under our own slack or a tighter one."""
+        """Return the peers that block `round`, under the configured slack or a tighter one."""
         slack = self.slack if slack is None else slack
         if slack is None:
             return []
@@ -50,7 +50,7 @@ class Bound:
             return [number for number, peer in peers if peer.takes_part and peer.clock < round - slack]
 
     def sharers(self, round: int) -> tuple[int, ...]:
-        """The peers that share the mean of `round` at this moment: also those that left, or were lost, after it."""
+        """Return the peers that count in the mean of `round`, including those that left or were lost after it."""
         with self._roster.lock:
             return tuple(
                 number
@@ -59,19 +59,20 @@ class Bound:
             )
 
     def unfinished(self, round: int) -> list[int]:
-        """The peers that have neither said goodbye nor reached a round.
+        """Return the peers that have neither said goodbye nor reached `round`.
 
-        Without a bound a worker may have more parts than we have, and so a later last round. Its goodbye tells.
+        Without a bound, a peer may use more parts and so have a later last round. Only its goodbye shows that it is
+        done.
         """
         members = self._roster.members()
         return [peer for peer in members if self.slack is None or self._roster.peers[peer].clock < round]
 
     def wait(self, round: int, slack: int | None = None) -> tuple[int, ...]:
-        """Wait until no peer holds up `round`; returns the peers that share its mean.
+        """Wait until no peer blocks `round`, and return the peers that count in its mean.
 
         Raises:
             StalledError: a live peer made no progress for the stall timeout.
-            LeaseExpiredError: the others went on without us.
+            LeaseExpiredError: the others continued without this worker.
             PeersError: the first failure of another thread.
         """
         roster = self._roster
@@ -90,7 +91,7 @@ class Bound:
             return self.sharers(round)
 
     def _check_lead(self, round: int) -> None:
-        """Check that the others are still on our line of training. Raises LeaseExpiredError."""
+        """Raise LeaseExpiredError if most peers have continued without this worker."""
         if self._lead is None:
             return
         peers = self._roster.peers.items()
@@ -103,5 +104,5 @@ class Bound:
                 f"worker {ahead[0]} is at round {clocks[ahead[0]]}, this one at {round}: the others "
                 "continued without it"
             )
-        # While the others' messages from before a restart are replayed, the others are ahead.
+        # During the replay after a restart, the others are legitimately ahead.
         self._is_caught_up = self._is_caught_up or not ahead and not self.is_replaying

@@ -1,18 +1,18 @@
-"""The exchange of a vector: a round is offered, awaited, collected. Threads stay below this door.
+"""The exchange of a vector, round by round. Callers need no locks: all threads are internal.
 
     values of round t -> offer(t): copy out one part -> wait until every member's clock >= t - slack -> collect
 
-The exchange rule (`peers.exchange.gradients`, `peers.exchange.parameters`) decides which values leave and how they
-enter. This file has the rounds, and how a worker begins, joins, helps others to join, and ends. The main
-thread copies out, and sums up with the thread pool (`peers.vectors.pool`); encoding, publishing, reading and decoding
-run beside it (`peers.session.session`).
+The exchange rule (`peers.exchange.gradients`, `peers.exchange.parameters`) decides which values are sent and how
+received ones are applied. This module runs the rounds, and handles starting, joining, helping others to join, and
+finishing. The main thread copies parts out and reduces them with the thread pool (`peers.vectors.pool`). Encoding,
+publishing, reading and decoding run on background threads (`peers.session.session`).
 
-With slack 0 every worker applies exactly the rounds up to t, summed in worker order, and the run is
-bit-reproducible.
+With slack 0 every worker applies exactly the rounds up to t, summed in worker order, so the run is bitwise
+reproducible.
 
-Sources: Ako (SoCC 2016, section 3) for partial exchange, Ho et al. (NIPS 2013) for the bound. The released
-DEGAN reads and swaps its inbox without a lock, which loses and doubles gradients; here a contribution has
-one owner at any time.
+Sources: Ako (SoCC 2016, section 3) for partial exchange, Ho et al. (NIPS 2013) for the bound. The published DEGAN code
+reads and swaps its inbox without a lock, which loses and duplicates gradients; here a contribution has one owner at any
+time.
 """
 
 from __future__ import annotations
@@ -53,19 +53,20 @@ Load = Callable[[Vectors, dict[str, Any]], None]
 
 
 class Exchange:
-    """One worker's part in the exchange of a vector.
+    """One worker's side of the exchange of a vector.
 
     Args:
-        bus: our door; `claim` and `meet` of the rendezvous come before `start`.
-        layout: the agreement of all workers; with several numbers of parts the workers choose one by themselves.
-        initial: the vector with which every worker begins, float32 (size,); only the rule of parameters uses it.
-        options: rule, bound, reduction and patience.
-        log: called with one line for a person.
+        bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
+        layout: the message layout that all workers share. If it allows several numbers of parts, the workers choose one
+            automatically.
+        initial: the initial vector of every worker, float32 (size,); used only by the parameter rule.
+        options: the rule, staleness bound, reduction and timeouts.
+        log: receives each log line.
 
     Attributes:
-        roster: the peers, and the place where the main thread waits.
-        bound: for how long it waits.
-        exchange_s: seconds of the main thread's own work on the exchange: copy out, sum up, copy in.
+        roster: the peers; the main thread waits on it.
+        bound: the staleness bound.
+        exchange_s: seconds that the main thread spent on the exchange, excluding waits.
     """
 
     def __init__(
@@ -85,15 +86,15 @@ class Exchange:
         self._round = 0
         # How far each peer's messages have been applied.
         self._taken: dict[int, Cursor] = {}
-        # The newest round of `complete`; and of a loaded checkpoint the peers' parts and our rule's share in flight.
+        # The round of the last `complete`; and, from a loaded checkpoint, the peers' and the rule's in-flight parts.
         self._completed: int | None = None
         self._restored: list[Received] = []
         self._own_in_flight: tuple[Vectors, dict[str, Any]] | None = None
-        # The round whose values are the caller's own, as long as they are being published; 0 for none.
+        # The round that is being published directly from the caller's array; 0 for none.
         self._lent = 0
-        # The number of our outbox's newest entry before each of the last rounds; a joiner may have to read on from it.
+        # The outbox's sequence number before each recent round, from which a joining worker may have to read.
         self._sequences: dict[int, int] = {}
-        # Without a bound the newest averaged buffers of each peer.
+        # Without a bound: each peer's latest buffers.
         self._newest_states: dict[int, np.ndarray] = {}
         self.exchange_s = self._computed_s = 0.0
         self._left_at = time.monotonic()
@@ -101,22 +102,22 @@ class Exchange:
         outbox = layout.outbox(options)
         bus.configure(outbox.entries, layout.largest_payload_bytes(), outbox.least_entries)
 
-    # --- beginning ----------------------------------------------------------------------------
+    # --- start --------------------------------------------------------------------------------
 
     def start(self, start: Start, round: int, sizes: dict[str, int] | None = None, load: Load | None = None) -> int:
-        """Follow the peers and say hello; returns the round after which this worker goes on.
+        """Follow the peers and publish hello. Returns the round after which this worker continues.
 
-        After `start` the worker stands at one round with a cursor into every peer's stream: at the beginning
-        of the streams, where its own checkpoint left them, or where the state of a helper left them.
+        Afterwards the worker has a round number and a cursor into every peer's stream: at the start of the streams,
+        from its own checkpoint, or from a helper's state.
 
         Args:
             start: the result of the rendezvous.
-            round: the round that the loaded checkpoint ended with; 0 for the beginning.
-            sizes: for a join, number of values of the helper's vectors by name.
+            round: the last round of the loaded checkpoint; 0 for a fresh start.
+            sizes: for a join, the sizes of the helper's vectors by name.
             load: for a join, called with the helper's vectors and values.
 
         Raises:
-            StalledError, BusError, MessageError: for a join, the helper's state did not come; meet again.
+            StalledError, BusError, MessageError: for a join, the helper's state did not arrive; repeat the rendezvous.
         """
         self._round = round
         is_joining = start.kind == "join"
@@ -141,7 +142,7 @@ class Exchange:
         return self._round
 
     def _join(self, start: Start, sizes: dict[str, int], load: Load | None) -> None:
-        """Ask the helper for its state, and take over its weights, its round and its cursors."""
+        """Request the helper's state, and adopt its weights, round and cursors."""
         assert start.helper is not None and load is not None, "a join has a helper and somewhere to put its state"
         helper, incarnation = start.helper, start.incarnations[start.helper]
         self._log(f"the others are training; asking worker {helper} for its state")
@@ -164,10 +165,11 @@ class Exchange:
         self._log(f"took the state of worker {helper} at round {self._round}")
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
-        """Between two steps: give our state to the peers that have asked for it, and await them from now on.
+        """Send this worker's state to the peers that requested it, and admit them. Call it between two steps.
 
         Args:
-            make_state: returns float32 vectors by name, which are ours to keep, and a small map of values.
+            make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
+                values.
         """
         self._shelf.tidy()
         for peer, incarnation in self._inbox.take_requests().items():
@@ -177,13 +179,13 @@ class Exchange:
             cursors = {p: cursor for p, cursor in self._taken.items() if p in members and p != peer}
             applied, vectors = self._rule.applied(self._round), with_rule(own, shared)
             standing = Standing(self._round, applied, values, small, self.roster.stop_at, cursors, self._parts_plain())
-            # From our next round on all workers await the peer: the others read `admit` before that round.
+            # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
             self._session.submit(partial(self._give, incarnation, vectors, standing))
 
     def _give(self, joiner: str, vectors: Vectors, standing: Standing) -> None:
-        """On the sender thread, right after `admit`: the joiner reads our stream from the first unapplied round."""
+        """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
         layout = layout_of(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
         sequence = self._sequences.get(standing.applied + 1, self._bus.sequence)
         self._shelf.put(layout, joiner, vectors, standing.to_plain() | {"sequence": sequence})
@@ -191,13 +193,14 @@ class Exchange:
     # --- one round ----------------------------------------------------------------------------
 
     def exchange(self, values: Vector, is_sync_point: Callable[[], bool] = lambda: False) -> Vector:
-        """One round: publish a part of the values, apply the received messages, change the values and return them.
+        """Run one round: publish a part of the values, apply the received parts in place, and return the values.
 
         Args:
-            values: float32 (size,): the gradient, or the parameters after this worker's own step. Changed in place.
-                Of a `peers.exchange.remote.Remote` the sender thread awaits the part that leaves.
-            is_sync_point: asked once the bound is passed; True waits for every member to be at this very round, and
-                applies all parts at once. This changes the result; see `complete` for a checkpoint that does not.
+            values: float32 (size,): the gradient, or the parameters after this worker's own step. For a
+                `peers.exchange.remote.Remote`, the sender thread waits for the copy of the outgoing part.
+            is_sync_point: called once the bound is satisfied. If it returns True, the round waits for every member to
+                reach this round, and applies all parts at once. This changes the result; see `complete` for a
+                checkpoint that does not.
         """
         began, waited_s = time.monotonic(), self.roster.wait_s
         self._computed_s += began - self._left_at
@@ -221,7 +224,7 @@ class Exchange:
         self._session.submit(lambda: self._publish(leaving, extras))
 
     def _publish(self, leaving: Leaving, extras: dict[str, float]) -> None:
-        """On the sender thread: encode and publish a round, and return its array to the owner."""
+        """Encode and publish a round, and return its array to its owner. Runs on the sender thread."""
         entries = self._rule.encode(leaving, extras)
         self.roster.touch()
         self._sequences[leaving.round] = self._bus.sequence
@@ -234,7 +237,7 @@ class Exchange:
         self.roster.touch()
 
     def _await(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
-        """Wait under the bound; returns the round through which to collect, and how many peers share a mean."""
+        """Wait for the bound. Returns the last round to apply, and the number of peers in the mean."""
         sharers = self.bound.wait(round)
         is_synchronous = self._options.slack is not None and is_sync_point()
         if is_synchronous:
@@ -263,7 +266,7 @@ class Exchange:
         return values
 
     def _decide_parts(self, auto: AutoParts, step: int) -> None:
-        """Measure the step that ends here, and change the number of parts where all workers do."""
+        """Measure the finished step, and change the number of parts in step with the other workers."""
         busy_s = self._bus.read_busy_s, self._bus.publish_busy_s
         auto.measure(self._schedule, self._computed_s, queued_s(), *busy_s, time.monotonic())
         if (schedule := auto.decide(self._schedule, step)) is not self._schedule:
@@ -282,13 +285,13 @@ class Exchange:
             self._reschedule(self._auto.load_plain(plain, self._schedule))
 
     def complete(self) -> None:
-        """Under a bound: wait for every member's parts up to this round, so that `state` has all that is in flight."""
+        """With a bound, wait for all parts up to this round, so that `state` includes every in-flight part."""
         if self._options.slack is not None:
             self.bound.wait(self._round, slack=0)
             self._completed = self._round
 
     def average(self, values: np.ndarray) -> np.ndarray:
-        """The mean over the members of small vectors that belong to this round (BatchNorm statistics).
+        """Average a small vector of this round, such as BatchNorm statistics, over the members.
 
         Args:
             values: float32 (layout.state_size,).
@@ -299,11 +302,11 @@ class Exchange:
         self._session.publish("state", round, own)
 
         def missing() -> list[int]:
-            # A peer that was admitted with this very round has no state of it to send.
+            # A peer that was admitted in this round sends no state for it.
             return [peer for peer in self.roster.members(round) if self._inbox.get("state", peer, round) is None]
 
         if slack is None:
-            # No peer is awaited: the newest state of each.
+            # Do not wait: use each peer's latest state.
             self._newest_states |= {item.sender: item.values for item in self._inbox.take("state", MAX_ROUND)}
             states = dict(self._newest_states)
         else:
@@ -314,24 +317,23 @@ class Exchange:
         return np.asarray(total / np.float32(len(states)), np.float32)
 
     def ask_to_stop(self, step: int) -> None:
-        """All workers stop together after the first step that every worker can still reach."""
+        """Propose that all workers stop after the first step that none of them can have passed."""
         at = step + 1 + (self._options.slack or 0)
         self.roster.stop(at)
         self._session.publish("stop", at, {})
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- end ----------------------------------------------------------------------------------
 
     def finish(self, values: np.ndarray) -> np.ndarray | None:
-        """Publish our rest, collect the rest of the peers; returns values that are still to be applied, or loaded.
+        """Publish the unsent values, collect the peers' remaining ones, and return what is left to apply or load.
 
-        Waits for the members to finish as well, at most `finish_timeout_s`; messages that did not come by then are
-        counted as `unfinished`.
+        Waits up to `finish_timeout_s` for the members to finish. Those that have not are counted as `unfinished`.
 
         Args:
-            values: zeros for gradients, or the present parameters; float32 (size,), changed in place.
+            values: zeros for gradients, or the current parameters; float32 (size,), changed in place.
 
         Returns:
-            The values, or None where nothing was left.
+            The values, or None if nothing was left.
         """
         self._flush(values)
         last = self._round
@@ -343,11 +345,11 @@ class Exchange:
         return values if self._rule.has_rest() or has_any else None
 
     def leave(self, is_resumable: bool = False) -> None:
-        """Say goodbye in the middle of the run.
+        """Leave in the middle of the run.
 
         Args:
-            is_resumable: all stop together and go on from here, so the window stays as it is; otherwise the rest
-                of the window is sent, because the peers go on without us.
+            is_resumable: whether all workers stop together and can resume, so the gradient window is kept. Otherwise it
+                is flushed, because the peers continue without this worker.
         """
         if not is_resumable and self._options.exchange == "gradients":
             self._flush(np.zeros(self._schedule.size, np.float32))
@@ -360,13 +362,13 @@ class Exchange:
             self._offer(self._round, values)
 
     def close(self) -> None:
-        """Stop the threads; the bus is the caller's to close."""
+        """Stop the threads. The caller closes the bus."""
         self._session.close()
 
     # --- state and statistics -----------------------------------------------------------------
 
     def state(self) -> tuple[Vectors, dict[str, Any]]:
-        """For a checkpoint: our unsent values, the cursors, and after `complete` the parts that are not due yet."""
+        """Return the checkpoint state: unsent values, cursors and, after `complete`, the in-flight parts."""
         self._session.drain()
         arrays, rule = self._rule.state()
         cursors = dict(self._taken)
@@ -380,7 +382,7 @@ class Exchange:
         return arrays, values | {"followed": {str(peer): cursor.to_plain() for peer, cursor in cursors.items()}}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
-        """The inverse of `state`; before `start`."""
+        """The inverse of `state`. Call it before `start`."""
         self._load_parts(values["parts"])
         self._rule.load_state(arrays, values["rule"])
         self._taken = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}
@@ -389,8 +391,11 @@ class Exchange:
             self._own_in_flight = arrays, values["own_in_flight"]
 
     def stats(self) -> dict[str, Any]:
-        """Staleness in steps since the last call; bytes, seconds and dropped messages since the start; the parts now,
-        and how many steps each peer is behind."""
+        """Return the exchange's statistics.
+
+        Staleness covers the time since the last call. Bytes, seconds and dropped messages are cumulative. The number of
+        parts and each peer's lag are current values.
+        """
         staleness, self._staleness = self._staleness, []
         found, members = self._session.stats(self._rule.screen), self.roster.members()
         return found | {
@@ -410,7 +415,7 @@ def make_rule(
     buffers: BufferPool,
     log: Callable[[str], None] = lambda line: None,
 ) -> ExchangeRule:
-    """The exchange rule of one worker; see `Exchange` for the arguments."""
+    """Build one worker's exchange rule. See `Exchange` for the arguments."""
     is_alike = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
     screen = Screen(worker, options.norm_gate, options.offences, is_alike, log)
     if options.exchange == "parameters":
@@ -439,6 +444,6 @@ def make_rule(
 
 
 def furthest_lead(options: Options, layout: ExchangeLayout) -> int | None:
-    """How many rounds a peer that awaits us can be ahead: the bound, and its rounds after the last step."""
+    """Return how far ahead a peer that waits for this worker can be: the bound plus its final flush rounds."""
     most_parts = max(layout.parts, default=layout.schedule.parts)
     return None if options.slack is None else options.slack + 2 + most_parts

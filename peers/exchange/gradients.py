@@ -1,20 +1,20 @@
 """Exchange of gradients: each gradient reaches every peer exactly once, in parts.
 
-    offer: window += gradient, one part of it leaves        collect: gradient + received parts, mean or sum
+    offer: window += gradient; send one part of it        collect: gradient + received parts, mean or sum
 
-With `own: immediate` a worker's own gradient enters at once and in full, those of the others when they come, as in
-the sources. With `own: delayed` a worker's own gradient enters as the others read it, and at the same time as theirs:
-all workers apply the same messages in the same rounds (round t - slack in round t). So the replicas stay equal bit by
-bit under any parts, slack and codec, and a run repeats; the price is that a worker's own gradient is as old as the
-others'. A robust rule needs `own: delayed`, because it compares vectors of the same kind.
+With `own: immediate`, a worker applies its own gradient at once and in full, and the others' on arrival, as in the
+sources. With `own: delayed`, it applies its own gradient as the others decode it, and together with theirs: all workers
+apply round t - slack in round t. The replicas then stay bitwise equal for any parts, slack and codec, and runs are
+reproducible, at the cost of making the own gradient as stale as the others'. Robust aggregation needs `own: delayed`,
+because it must compare like with like.
 
-The contributions that the screen does not accept are left out of the sum and of the divisor of a mean.
+Contributions that the update filter rejects are excluded from the sum and from the divisor of a mean.
 
-What always holds (conservation): every gradient pushed into the window leaves exactly once; the values that a lossy
-codec drops stay behind as error feedback; so after the flush, delivered + kept = produced, but for the
-contributions that the screen refused. (A robust rule does not conserve: values that it takes for bad are gone.)
+Invariant (conservation): every gradient added to the window is sent exactly once, and what a lossy codec drops is kept
+as error feedback. After the flush, delivered + kept = produced, except for rejected contributions. Robust aggregation
+does not conserve, because it discards outliers.
 
-Sources: Watcharapichat et al., "Ako", SoCC 2016, section 3; the released DEGAN code is `reduce: sum`.
+Sources: Watcharapichat et al., "Ako", SoCC 2016, section 3. The published DEGAN code corresponds to `reduce: sum`.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ class GradientRule:
     """See `peers.exchange.rule.ExchangeRule`.
 
     Args:
-        worker: our number; a sum goes in worker order, so that every worker gets the same.
-        layout: the agreement of all workers.
+        worker: this worker's number. Sums are in worker order, so that all workers get the same result.
+        layout: the message layout that all workers share.
         size: number of values in the vector.
-        lag: the staleness bound in rounds, None for none.
-        is_mean: divide by the number of workers that share; else sum.
-        is_published: our own gradient enters as and when the others' do; needs a bound.
-        buffers: the buffer pool for leaving parts.
-        reduce: a robust rule instead of mean or sum; needs `is_published`.
-        screen: decides which contributions are used.
+        lag: the staleness bound in rounds; None for unbounded.
+        is_mean: whether to divide the sum by the number of contributing workers.
+        is_published: whether to apply the own gradient as the others do (`own: delayed`); needs a bound.
+        buffers: the buffer pool for outgoing parts.
+        reduce: a robust aggregation instead of mean or sum; needs `is_published`.
+        screen: the update filter.
     """
 
     def __init__(
@@ -76,12 +76,12 @@ class GradientRule:
         self._measures_own = self.screen.is_gating and not is_published
         self._worker, self._layout = worker, layout
         self._lag, self._is_mean, self._is_published = lag, is_mean, is_published
-        # Our own parts; where our gradient enters at once, nothing of them is needed but their norms.
+        # This worker's own parts. With `own: immediate` only their norms are needed.
         self._outgoing = Outgoing()
         self._lossy = ErrorFeedback(layout.codec, size)
         self._has_applied = False
         self._buffers = buffers or BufferPool()
-        # For the sums of a `Remote`; only the pages of the parts that are due are touched.
+        # Accumulates sums for a `Remote`. Only the memory pages of the due parts are touched.
         self._sums = np.zeros(size, np.float32)
         self._window = GradientWindow(size, buffers)
         self._schedule = layout.schedule
@@ -99,12 +99,12 @@ class GradientRule:
             return Leaving(round, part, leaving, {}, owner=owner, complete=lambda: np.copyto(leaving, fetch()))
         is_lent = self._lag == 0 and part.size == values.size and not self._window.is_dirty
         if is_lent:
-            # All of it leaves before the others' parts enter, so it need not be copied.
+            # The whole vector is published before any received part is added, so no copy is needed.
             return Leaving(round, part, values, {}, owner=Owner.CALLER)
         return Leaving(round, part, self._window.pass_through(part, values), {}, owner=owner)
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
-        """The entries of a part, with the values that the codec dropped earlier."""
+        """Encode a part, including the residual from earlier rounds."""
         leaving.complete()
         codec, extras = self._layout.codec, leaving.extras | extras
         write = None if codec.is_exact else self._lossy.encode
@@ -123,7 +123,7 @@ class GradientRule:
         return self._measured(leaving, entries) if self._measures_own else entries
 
     def _measured(self, leaving: Leaving, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tuple[bytes, Buffer]]:
-        """The entries; after the last of them the norm is known as well."""
+        """Yield the entries, and then record the part's norm."""
         yield from entries
         self._keep(leaving, leaving.values[:0], norm(leaving.values))
 
@@ -132,7 +132,7 @@ class GradientRule:
         self._outgoing.add(own)
 
     def through(self, round: int, is_synchronous: bool) -> int:
-        # Without a bound there is no round to wait for, and a faster peer's message of any round may enter.
+        # Without a bound, any received round is applied, even a later one from a faster peer.
         if self._lag is None:
             return MAX_ROUND
         return round - self._lag if self._is_published and not is_synchronous else round
@@ -153,7 +153,7 @@ class GradientRule:
         self._note_own()
         everyone = {item.sender for item in items}
         items = self._usable(items)
-        # The mean is among the senders whose contributions are used.
+        # Average over the accepted senders only.
         sharers = max(0, sharers - len(everyone - {item.sender for item in items}))
         whole = self._schedule.whole
         are_whole = all(item.slice == whole for item in items) and len({item.sender for item in items}) == len(items)
@@ -173,13 +173,13 @@ class GradientRule:
         POOL.map_slices(work, values.size)
 
     def _note_own(self) -> None:
-        # The norm is measured when the part has been encoded, and noted as late as the bound allows: so the progress of
-        # the encoding changes no decision.
+        # The norm is known once the part is encoded, but is recorded as late as the bound allows, so that the timing of
+        # the sender thread cannot affect any decision.
         for own in self._outgoing.take(self._newest - (self._lag or 0)).values():
             self.screen.note_own(own.slice, own.norm)
 
     def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[Received]) -> None:
-        """Round by round the parts that all workers published, ourselves included, in worker order."""
+        """Apply the parts of all workers, including this one, in round and worker order."""
         mine = self._outgoing.take(through)
         if isinstance(values, np.ndarray):
             values[:] = 0
@@ -187,7 +187,7 @@ class GradientRule:
         else:
             values.clear(self._schedule.whole)
             self._add_rounds(self._sums, mine, items)
-            # Parts of two schedules may overlap; the second time the sums there are zeros.
+            # Parts of two schedules may overlap. Zeroing prevents adding the overlap twice.
             for part in dict.fromkeys(term.slice for term in (*mine.values(), *items)):
                 values.add(part, self._sums[part.start : part.stop])
                 self._sums[part.start : part.stop] = 0
@@ -210,7 +210,7 @@ class GradientRule:
             POOL.map_slices(partial(_add_within, values=values, items=terms, share=share), values.size)
 
     def _usable(self, items: list[Received]) -> list[Received]:
-        """Those of the items that the screen accepts, in the same order."""
+        """Return the items that the update filter accepts, in the same order."""
         accepted: dict[tuple[int, Slice], set[int]] = {}
         for key in dict.fromkeys((item.round, item.slice) for item in items):
             alike = [item for item in items if (item.round, item.slice) == key]
@@ -222,7 +222,7 @@ class GradientRule:
         self._schedule = schedule
 
     def begin_flush(self) -> int:
-        # Every part but the one that left last; right after a change of parts every one.
+        # Flush every part except the last one sent; right after a schedule change, flush all of them.
         parts = self._schedule.parts
         return parts - (self._newest - self._schedule.since >= parts)
 
@@ -268,7 +268,7 @@ class GradientRule:
 
 
 def _add_within(here: slice, values: np.ndarray, items: list[Received], share: np.float32 | None = None) -> None:
-    """Add what the items have of one slice of the values, in their order, each times the share."""
+    """Add the items' overlap with the slice `here` to `values`, in order, each multiplied by `share`."""
     for item in items:
         start, stop = max(here.start, item.slice.start), min(here.stop, item.slice.stop)
         if start < stop:
@@ -277,7 +277,7 @@ def _add_within(here: slice, values: np.ndarray, items: list[Received], share: n
 
 
 def _sum_remote(own: Remote, items: list[Received], worker: int, divisor: int) -> None:
-    """own = (own + all the others) / divisor; the whole vectors of the workers before this one are summed first."""
+    """Set own = (own + others) / divisor. The vectors of lower-numbered workers are summed first."""
     if before := [item for item in items if item.sender < worker]:
         own.add(before[0].slice, plain_sum([item.values for item in before]))
     for item in items:
@@ -288,13 +288,13 @@ def _sum_remote(own: Remote, items: list[Received], worker: int, divisor: int) -
 
 
 def sum_in_order(worker: int, own: np.ndarray, items: list[Received], divisor: int) -> None:
-    """own = (own + all the others) / divisor, added in worker order.
+    """Set own = (own + others) / divisor, summing in worker order.
 
-    In blocks that stay in the processor's cache, so that memory is read and written once.
+    Works in cache-sized blocks, so that memory is read and written only once.
     """
     by_worker = [(item.sender, item.values) for item in items] + [(worker, own)]
     vectors = [vector for _, vector in sorted(by_worker, key=lambda pair: pair[0])]
-    # Multiplying is exact where the divisor is a power of two, and then faster.
+    # Multiplication is faster, and is exact if the divisor is a power of two.
     share = np.float32(1 / divisor) if divisor & (divisor - 1) == 0 else None
 
     def work(here: slice) -> None:

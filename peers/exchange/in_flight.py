@@ -1,7 +1,7 @@
-"""Parts that have been published and are not due yet, as a checkpoint stores them.
+"""Checkpoint serialisation of parts that are published but not yet applied.
 
-Under a staleness bound a part is applied some rounds after it was published. Applying it earlier for a checkpoint
-would make the training depend on when checkpoints are taken, so the checkpoint keeps it instead.
+Under a staleness bound, a part is applied some rounds after it was published. Applying it early for a checkpoint would
+make training depend on when checkpoints are taken, so the checkpoint stores it instead.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from peers.types import Received, Slice
 
 
 def to_state(name: str, parts: Iterable[Received]) -> tuple[dict[str, np.ndarray], list[dict[str, Any]]]:
-    """Copies of the parts' values, under names that begin with `name`, and their other fields as plain values."""
+    """Return copies of the parts' arrays, keyed with the prefix `name`, and their other fields as plain values."""
     arrays, fields = {}, []
     for number, part in enumerate(parts):
         arrays[f"{name}.{number}"] = part.values.copy()

@@ -1,7 +1,7 @@
-"""The messages of an exchange: a peer's parts enter in order, each once, and every loss is counted.
+"""The mailbox of an exchange: each peer's parts are accepted once and in order, and every loss is counted.
 
-A round that a peer publishes again after a restart (`replayed`) does not enter a second time, and rounds that were gone
-before they were read (`overrun`) are counted.
+A round that a peer republishes after a restart is counted as `replayed` and ignored. Rounds that were trimmed before
+they were read are counted as `overrun`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ class Inbox(Mailbox):
     """See `peers.session.mailbox.Mailbox`.
 
     Args:
-        worker: our number.
-        bound: is told when this worker has caught up after a restart.
-        proposals: takes the numbers of parts that the peers propose; None where the number is fixed.
+        worker: this worker's number.
+        bound: notified when this worker has caught up after a restart.
+        proposals: receives the peers' proposals for the number of parts; None if that number is fixed.
     """
 
     def __init__(
@@ -34,19 +34,19 @@ class Inbox(Mailbox):
     ):
         super().__init__(roster, refused)
         self._worker, self._bound, self._proposals = worker, bound, proposals
-        # By peer the incarnation that has asked for our state.
+        # By peer: the incarnation that has requested this worker's state.
         self._requests: dict[int, str] = {}
-        # After a restart: per peer the number of its newest entry at that time.
+        # By peer: its latest sequence number at the time of this worker's restart.
         self._unread: dict[int, int] = {}
 
     def replay(self, newest: dict[int, int]) -> None:
-        """Tell the bound when everything up to these entries of the peers' outboxes has been read."""
+        """Mark the bound as replaying until the peers' outboxes have been read up to these entries."""
         with self.roster.lock:
             self._unread = {peer: number for peer, number in newest.items() if number}
             self._bound.is_replaying = bool(self._unread)
 
     def take_requests(self) -> dict[int, str]:
-        """The peers that have asked for our state since the last call, and their incarnations."""
+        """Return the peers that have requested this worker's state since the last call, with their incarnations."""
         with self.roster.lock:
             requests, self._requests = self._requests, {}
             return requests
@@ -66,7 +66,7 @@ class Inbox(Mailbox):
             case "stop":
                 self.roster.stop(received.round)
             case "hello" if received.fields["is_joining"] and self._is_admitted(received):
-                # The admission by another worker was read before: different senders have no order between them.
+                # Another worker's `admit` was read first: messages of different senders are not ordered.
                 pass
             case _:
                 super().accept(received)
@@ -80,7 +80,7 @@ class Inbox(Mailbox):
 
     def _take_part(self, received: Received) -> None:
         peer = self.roster.peers[received.sender]
-        # The beginning of a stream, with the hello, may have been trimmed before we followed it.
+        # The start of a stream, including the hello, may have been trimmed before this worker followed it.
         is_first = not peer.incarnation and not peer.clock
         newest = received.round - 1 if is_first else peer.clock
         if received.round <= newest:

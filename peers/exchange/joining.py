@@ -1,9 +1,9 @@
-"""How a worker joins a run that is going on: it asks one helper for a state, and goes on from the helper's round.
+"""Joining a running exchange: a worker requests one helper's state, and continues from the helper's round.
 
-The joiner sends `want` to the helper. Between two steps the helper copies its state, publishes `admit` (from its next
-round on the joiner is awaited), and posts the state for the joiner to read. The state has cursors into every peer's
-stream, the helper's own included. So the joiner itself reads and applies the messages that the helper had not applied:
-no message is lost and none is applied twice.
+The joiner sends `want` to the helper. Between two steps the helper copies its state, publishes `admit` (all workers
+wait for the joiner from the next round on), and posts the state. The state has cursors into every peer's stream,
+including the helper's own. The joiner reads and applies the messages that the helper had not applied yet, so no message
+is lost or applied twice.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from typing import Any
 from peers.session.states import Vectors
 from peers.types import Cursor
 
-# The rule's vectors travel beside the caller's own.
+# Distinguishes the rule's vectors from the caller's in a transferred state.
 RULE_PREFIX = "rule."
 
 
 @dataclass(frozen=True)
 class Standing:
-    """The progress of a helper when it gives its state.
+    """A helper's progress at the moment when it copies its state.
 
     Attributes:
-        round: its newest round.
-        applied: the newest round up to which it has applied contributions.
+        round: its latest round.
+        applied: the last round whose contributions it has applied.
         values: the caller's small values.
         rule: the rule's small values.
-        stop_at: the step after which the run stops; None for the end.
+        stop_at: the step after which the run stops; None to run to the end.
         cursors: how far each peer's stream has been applied.
-        parts: the schedule in force, where it may change.
+        parts: the current schedule, if the number of parts is automatic.
     """
 
     round: int
@@ -41,7 +41,7 @@ class Standing:
     parts: dict[str, Any]
 
     def to_plain(self) -> dict[str, Any]:
-        """For the wire."""
+        """Serialise to plain values."""
         return {
             "round": self.round,
             "applied": self.applied,
@@ -54,14 +54,14 @@ class Standing:
 
     @classmethod
     def from_plain(cls, plain: dict[str, Any], helper: int, incarnation: str, me: int) -> Standing:
-        """The standing for worker `me` that takes the state of a helper in this incarnation.
+        """Deserialise the progress of a helper's incarnation, as seen by the joining worker `me`.
 
         Raises:
-            KeyError, TypeError, ValueError, AttributeError, OverflowError: the map is no standing.
+            KeyError, TypeError, ValueError, AttributeError, OverflowError: `plain` is invalid.
         """
         round, applied = int(plain["round"]), int(plain["applied"])
         cursors = {int(peer): Cursor.from_plain(cursor) for peer, cursor in plain["cursors"].items()}
-        # The joiner itself reads and applies the messages that the helper had not applied, the helper's own too.
+        # The joiner applies all messages that the helper had not applied, including the helper's own.
         cursors.pop(me, None)
         cursors[helper] = Cursor(incarnation, applied, int(plain["sequence"]))
         stop_at = None if plain["stop_at"] is None else int(plain["stop_at"])
@@ -69,7 +69,7 @@ class Standing:
 
 
 def with_rule(own: dict[str, Any], rule: dict[str, Any]) -> dict[str, Any]:
-    """The caller's vectors, or their sizes, and the rule's in one map by name."""
+    """Merge the caller's vectors (or their sizes) and the rule's into one dict."""
     return own | {RULE_PREFIX + name: vector for name, vector in rule.items()}
 
 

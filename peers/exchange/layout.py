@@ -1,14 +1,14 @@
-"""The agreement of an exchange: which slice of the vector travels in which round, and with which codec.
+"""The message layout of an exchange: which slice of the vector is sent in which round, and with which codec.
 
-| kind    | carries | meaning |
-| ------- | ------- | ------- |
-| part    | vector  | a slice of the window's sums, or of the parameters, of this round |
-| state   | vector  | my averaged buffers, as they stand after this round |
-| want    | map     | (to one peer) a request for its state |
-| admit   | map     | the worker that I gave my state to takes part after this round |
-| stop    | map     | a proposal that all workers stop after this step |
+| kind  | carries | meaning |
+| ----- | ------- | ------- |
+| part  | vector  | this round's slice of the accumulated gradients, or of the parameters |
+| state | vector  | the sender's buffers after this round, for averaging |
+| want  | map     | (to one peer) a request for its state |
+| admit | map     | the worker that got the sender's state participates after this round |
+| stop  | map     | a proposal that all workers stop after this step |
 
-and the kinds of `peers.session.mailbox`.
+The kinds of `peers.session.mailbox` are allowed as well.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ EXCHANGE_MAPS = SESSION_MAPS | {"want", "admit", "stop"}
 
 
 class Outbox(NamedTuple):
-    """How many entries an outbox keeps.
+    """How many entries an outbox retains.
 
     Attributes:
-        entries: so many rounds of parts, the states of their sync points, and some small messages.
+        entries: enough for `keep_rounds` rounds of parts, the states of their sync points, and some small messages.
         state_entries: how many of these belong to `state` messages.
-        least_entries: how many entries are kept where Redis is full.
+        least_entries: how many entries are retained when Redis is full.
     """
 
     entries: int
@@ -48,12 +48,12 @@ class ExchangeLayout:
     """See `peers.wire.layout.Layout`.
 
     Attributes:
-        schedule: the slice of each round, at the start.
-        codec: of the parts; states are always raw.
+        schedule: the initial schedule.
+        codec: the codec of the parts; states are always raw.
         state_size: number of values in a `state` message (averaged buffers).
-        fingerprint: 8 bytes over the vector layout and the settings that must agree.
-        parts: the numbers of parts that may be in force in the course of a run; empty if only the schedule's.
-        may_be_whole: whether a part may also come raw, as weights and not as a difference to a reference.
+        fingerprint: an 8-byte hash of the vector layout and the settings that must agree.
+        parts: the numbers of parts that a run may switch between; empty if the schedule is fixed.
+        may_be_whole: whether a part may also be sent as raw weights, instead of a difference from the reference.
     """
 
     schedule: Schedule
@@ -93,7 +93,7 @@ class ExchangeLayout:
         return max(len(payloads_of(self.largest.size, codec)) for codec in self.carried.vectors["part"])
 
     def entries_per_state(self) -> int:
-        """Entries of one `state` message; 0 where there are no buffers."""
+        """The number of entries in one `state` message; 0 if there are no buffers."""
         return len(payloads_of(self.state_size, CODECS["raw"])) if self.state_size else 0
 
     def largest_payload_bytes(self) -> int:
@@ -109,7 +109,7 @@ class ExchangeLayout:
             return sum(rounds // period + 2 for period in options.sync_periods) * self.entries_per_state()
 
         def entries(rounds: int) -> int:
-            # With `parts: auto` a round's part may also be a small one, of very many parts.
+            # With `parts: auto`, the final flush may add one small entry for each part.
             return rounds * self.entries_per_round() + max(self.parts, default=0) + states(rounds) + 16
 
         return Outbox(entries(options.keep_rounds), states(options.keep_rounds), entries(least))

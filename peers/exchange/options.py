@@ -1,4 +1,4 @@
-"""How an exchange behaves: its rule, bound and reduction, as plain values."""
+"""The options of an exchange: its rule, staleness bound and reduction."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from peers import options
 
 @dataclass(frozen=True)
 class Options(options.Options):
-    """How an exchange behaves; also the limits of `peers.options.Options`.
+    """The options of an exchange, in addition to those of `peers.options.Options`.
 
     Attributes:
-        slack: the staleness bound in steps; None for none.
+        slack: the staleness bound in steps; None for unbounded.
         exchange: gradients or parameters.
-        own: for gradients: immediate (our own enters at once) or delayed (as and when the others' do).
-        reduce: mean (of the members), for gradients also sum, or one of the robust rules, which need a bound and,
-            for gradients, that `own` is delayed; see `peers.vectors.reduce`.
+        own: for gradients, when the own gradient is applied: immediate, or delayed like the others'.
+        reduce: mean (over the members), sum (gradients only), or a robust aggregation from `peers.vectors.reduce`.
+            Robust aggregation needs a bound and, for gradients, `own` delayed.
         byzantine: for the trimmed mean, how many of the workers may be byzantine.
         keep_rounds: how many rounds an outbox keeps for peers that lag or replay.
-        least_rounds: how many of them where Redis is full; None for all.
+        least_rounds: how many rounds it keeps when Redis is full; None for `keep_rounds`.
         sync_periods: steps between the `state` messages, for sizing the outbox.
     """
 

@@ -1,35 +1,34 @@
 """Exchange of parameters: part k of the weights becomes the average of the parts that the live workers published.
 
-    offer: my weights of the part, as a difference to the last agreed weights (the reference), through the codec
-    collect, `slack` rounds later:   mine += average of published - my own published weights
+    offer: encode the part's weights as a difference from the last agreed weights (the reference)
+    collect, `slack` rounds later:   weights += average of the published weights - own published weights
                                      reference += average of the published differences
 
-So local progress since is kept, and replicas cannot drift apart. A part may be published again before its
-last average has come (slack at least as large as parts). Then the published weights lack the corrections that
-have been made meanwhile; these are subtracted, or the same difference would be corrected twice and more, and
-weights would swing up. The delay is the bound itself, and not the time that the wire happened to need: every worker
-applies round t - slack in round t, so a run repeats bit by bit under any slack, and all workers have the same
-reference when they encode.
+This keeps the local progress made since publishing, and stops the replicas from drifting apart. If slack is at least
+the number of parts, a part is published again before its previous average has arrived. The published weights then lack
+the corrections made in the meantime. These are subtracted, because correcting the same difference repeatedly would make
+the weights oscillate and diverge. The delay equals the bound, not the actual transfer time: every worker applies round
+t - slack in round t. Runs are therefore bitwise reproducible for any slack, and all workers encode against the same
+reference.
 
-What always holds: an application moves the workers' weights towards each other and leaves their mean where
-it is, because the corrections of all workers add up to zero. Values that the codec drops do not change this: they
-stay in the worker's own weights and leave with the next difference (error feedback by construction). After the
-flush, in which every part is sent whole, all live workers hold the same weights: the mean (agreement).
+Invariants: applying a round moves the workers' weights towards each other and preserves their mean, because all
+workers' corrections sum to zero. A lossy codec does not change this: the dropped values stay in the worker's own
+weights and are sent with the next difference (implicit error feedback). After the flush, which sends every part raw,
+all live workers hold the same weights: the mean.
 
-`reduce` chooses the average: the mean, or a robust rule. Every worker screens and reduces the same messages,
-its own as the others read it, so all move to the same weights. With a robust rule, or where a contribution was left
-out, the workers' mean moves too: to the rule's average. The norm gate measures the published difference. An exact
-codec publishes the weights themselves, so there the gate measures their distance to the last agreed weights of the
-part, which is the same for all workers. (The median of the round's terms would be as well, at the price of sorting
-every value.)
+`reduce` selects the mean or a robust aggregation. Every worker filters and reduces the same messages, using its own as
+the others decode it, so all move to the same weights. With robust aggregation, or if a contribution is rejected, the
+workers' mean moves to the aggregate. The norm gate measures the published difference. An exact codec publishes the
+weights themselves, so the gate measures their distance from the part's last agreed weights, which all workers share.
+(They also share the median of the round's contributions, but that would require sorting every value.)
 
-The checksum of the reference travels with each part. Workers whose references differ (because they received different
-last messages of a dying peer) all notice, and send that part whole the next time; then the references agree again. An
-exact codec needs no reference and sends the weights themselves.
+Each part carries the checksum of its reference. If references differ (because workers received different final messages
+from a dying peer), all workers notice and send that part raw next time, which realigns the references. An exact codec
+needs no reference.
 
-Without a bound (slack None) there is no round at which all workers apply. Each contribution is applied when it has
-come, against our own published weights of the same round: `mine += (theirs - mine then) / n`. With a codec
-for the weights themselves (raw, float16, bfloat16) that leaves the mean in place as well.
+Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
+against the own published weights of the same round: `weights += (theirs - own published) / n`. With a codec that sends
+the weights themselves (raw, float16, bfloat16), this also preserves the mean.
 
 Sources: Douillard et al., "Streaming DiLoCo", 2025 (one fragment at a time, with overlap); Wang et al.,
 "SlowMo"/"Overlap Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML 2019 and
@@ -58,7 +57,7 @@ from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, minu
 from peers.vectors.screen import Screen
 from peers.wire.encode import encode_vector, read_back
 
-# Sums of weights with a smaller norm are finite.
+# A sum of weights with a smaller norm cannot overflow.
 HUGE = 1e37
 
 
@@ -66,15 +65,15 @@ class ParameterRule:
     """See `peers.exchange.rule.ExchangeRule`.
 
     Args:
-        worker: our number.
-        layout: the agreement of all workers.
-        initial: the weights with which every worker begins, float32 (size,); copied.
-        lag: the staleness bound in rounds, None for none.
-        backlog: without a bound, how many rounds of our own are remembered.
-        buffers: the buffer pool for leaving parts.
-        reduce: the average of several vectors; with a bound.
-        measures_norms: whether `reduce` needs differences; it gets those to the last agreed weights.
-        screen: decides which contributions are used.
+        worker: this worker's number.
+        layout: the message layout that all workers share.
+        initial: the initial weights of every worker, float32 (size,); copied.
+        lag: the staleness bound in rounds; None for unbounded.
+        backlog: without a bound, how many of this worker's published rounds are remembered.
+        buffers: the buffer pool for outgoing parts.
+        reduce: aggregates several vectors; used only with a bound.
+        measures_norms: whether `reduce` needs differences from the last agreed weights, instead of the weights.
+        screen: the update filter.
     """
 
     def __init__(
@@ -93,25 +92,27 @@ class ParameterRule:
         self.screen = screen or Screen(worker)
         self.counts: Counter[str] = self.screen.counts
         self._reduce, self._measures_norms = reduce, measures_norms
-        # An exact codec sends the array itself; without a bound the rule changes the array while it is being sent.
+        # An exact codec sends the array itself, and without a bound the rule modifies it while it is being sent.
         self._owner = Owner.RULE if layout.codec.is_exact and lag is not None else Owner.POOL
         self._worker, self._layout, self._lag = worker, layout, lag
         self._schedule = layout.schedule
-        # The last agreed weights. With an exact codec they encode no part, but norms are measured from them.
+        # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
         is_wanted = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
         self._agreed = initial.astype(np.float32, copy=True) if is_wanted else None
         self._reference = None if layout.codec.is_exact else self._agreed
         self._outgoing = Outgoing(backlog if lag is None else None)
         self._newest = self._applied = 0
-        # Per round that has been published and not applied: our corrections of its slice since, and the reference's.
+        # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
+        # reference.
         self._shifts: dict[int, tuple[np.ndarray, np.ndarray]] = {}
-        # The parts of the rounds that have left and have not been applied.
+        # The slice of each in-flight round.
         self._away: dict[int, Slice] = {}
-        # Slices whose references differ between workers, and the round in which these last became equal.
+        # The slices whose references differ between workers, and the round in which each was last realigned.
         self._broken: set[Slice] = set()
         self._made_whole: dict[Slice, int] = {}
         self._is_flushing = False
-        # The helper whose replica we took, and its round then: its parts stand for ours in the rounds up to that one.
+        # The helper that this worker joined from, and its round. Up to that round, its parts count as this worker's
+        # own.
         self._origin: tuple[int, int] | None = None
 
     def begin(self, round: int) -> None:
@@ -134,14 +135,14 @@ class ParameterRule:
 
         fetch = values.read(part)
         if reference is not None:
-            # The reference is read here and not on the sender thread: it is the main thread's.
+            # Copy the reference now: it belongs to the main thread, so the sender thread must not read it.
             leaving[:], reference = reference, leaving
         return Leaving(
             round, part, leaving, extras, is_whole, self._owner, lambda: _fill(leaving, extras, fetch(), reference)
         )
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
-        """The entries of a part; we keep it as the others read it."""
+        """Encode a part, and keep a copy of it as the others decode it."""
         leaving.complete()
         codec = CODECS["raw"] if leaving.is_whole else self._layout.codec
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
@@ -167,7 +168,7 @@ class ParameterRule:
 
     def through(self, round: int, is_synchronous: bool) -> int:
         if self._lag is None:
-            # The sender thread may be behind; a round that is not encoded yet is applied in the next one.
+            # The sender thread may lag; a round that is not encoded yet is applied later.
             return self._outgoing.newest
         return round if is_synchronous else round - self._lag
 
@@ -190,7 +191,7 @@ class ParameterRule:
         if mine is not None:
             found[self._worker] = mine
         elif self._origin is not None and round <= self._origin[1]:
-            # Our weights were the helper's then: its published part is ours.
+            # This worker's weights were the helper's in that round, so use the helper's published part.
             mine = next((item for item in items if item.sender == self._origin[0]), None)
         if mine is None:
             self.counts["late"] += len(items)
@@ -208,7 +209,7 @@ class ParameterRule:
             fitting[worker] = one
         usable, longest = self._usable(part, fitting)
         terms = [(one.values, one.is_whole) for one in usable]
-        # Our own weights are not finite any more: take the average of the others.
+        # If this worker's weights are no longer finite, adopt the average of the others.
         is_lost = not any(one is mine for one in usable) and not is_finite(mine.values)
         reference = None if self._reference is None else self._reference[part.start : part.stop]
         are_weights = reference is None or all(is_whole for _, is_whole in terms)
@@ -219,7 +220,7 @@ class ParameterRule:
             changes = [minus(term, reference) if is_whole else term for term, is_whole in terms]
             average = self._reduce(changes) if changes else None
         if average is None or longest * len(terms) > HUGE and not is_finite(average):
-            # All workers find this alike: each keeps its own weights.
+            # All workers reach this decision together, and keep their own weights.
             self._shifts.pop(round, None)
             return
         if are_weights:
@@ -228,7 +229,7 @@ class ParameterRule:
             if reference is not None:
                 self._made_whole[part] = self._newest
             if is_lost or round == self._newest or self._is_flushing and mine.is_whole:
-                # Our weights of the part are as they were published: agree to the last bit.
+                # Overwrite instead of correcting, so that all workers agree bitwise.
                 remote.write(values, part, average)
                 self._shifts.pop(round, None)
             else:
@@ -242,7 +243,7 @@ class ParameterRule:
         self._correct(round, part, values, average - own, average)
 
     def _usable(self, part: Slice, found: dict[int, Received]) -> tuple[list[Received], float]:
-        """The contributions of a round that the screen accepts, in worker order; and the greatest norm."""
+        """Return a round's contributions that the update filter accepts, in worker order, and their largest norm."""
         terms = list(found.values())
         for one in terms:
             if self._agreed is not None and (self._reference is None or one.is_whole):
@@ -263,12 +264,12 @@ class ParameterRule:
     def _correct(
         self, round: int, part: Slice, values: np.ndarray | Remote, change: np.ndarray, move: np.ndarray | None
     ) -> None:
-        """Correct our weights of a part, and its reference, less their corrections since the round left.
+        """Correct a part's weights and reference, minus the corrections made since the round was published.
 
         Args:
-            values: all our weights, changed in place.
-            change: the average less our own published weights; float32 (part.size,).
-            move: the average of the published differences; None where the reference needs no correction.
+            values: all of this worker's weights, changed in place.
+            change: the average minus this worker's published weights; float32 (part.size,).
+            move: the average of the published differences; None if the reference needs no correction.
         """
         shift = self._shifts.pop(round, None)
         if shift is not None:
@@ -306,7 +307,7 @@ class ParameterRule:
             change = minus(item.values, mine.values) / np.float32(1 + max(1, sharers))
             remote.add(values, item.slice, change)
             for later in range(item.round + 1, self._newest + 1):
-                # Our later published parts lack this correction, as with a bound.
+                # The parts published later lack this correction, as with a bound.
                 other = self._outgoing.get(later)
                 if other is not None and other.slice == item.slice:
                     add_to(other.values, change)
@@ -316,7 +317,7 @@ class ParameterRule:
         self._schedule = schedule
 
     def begin_flush(self) -> int:
-        """Publish every part once more, whole, so that all workers end with the same weights."""
+        """Publish every part once more, raw, so that all workers end with the same weights."""
         self._is_flushing = True
         return self._schedule.parts
 
@@ -326,14 +327,14 @@ class ParameterRule:
     # --- state --------------------------------------------------------------------------------
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        """The reference and the screen."""
+        """Return the reference and the state of the update filter."""
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         if self._agreed is not None:
             arrays["reference"] = self._agreed.copy()
         return arrays, {"broken": [list(part) for part in self._broken], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
-        # A checkpoint made without a screen has none; then all workers measure from the first weights.
+        # A checkpoint made without the filter has no reference; all workers then measure from the initial weights.
         if self._agreed is not None and ("reference" in arrays or self._reference is not None):
             self._agreed[:] = arrays["reference"]
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
@@ -377,7 +378,7 @@ class ParameterRule:
 
 
 def _fill(leaving: np.ndarray, extras: dict[str, float], weights: np.ndarray, reference: np.ndarray | None) -> None:
-    """Put the weights of a part into the array that leaves; with a reference their difference, and its checksum."""
+    """Fill `leaving` with the weights, or with their difference from the reference plus its checksum in `extras`."""
     if reference is None:
         leaving[:] = weights
         return

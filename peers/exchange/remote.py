@@ -1,4 +1,4 @@
-"""A vector outside the host's memory, such as on a GPU. An exchange copies only the parts that leave and arrive."""
+"""A vector outside host memory, such as on a GPU. An exchange copies only the parts that it sends and receives."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from peers.vectors.reduce import add_to
 
 
 class Remote(Protocol):
-    """float32 (size,). No method waits, and all take effect in the order of the calls; no array is kept."""
+    """A float32 (size,) vector. Methods are asynchronous, take effect in call order, and keep no array argument."""
 
     size: int
 
     def read(self, part: Slice) -> Callable[[], np.ndarray]:
-        """Begin to copy a part as it is now; returns the function with which another thread awaits the copy."""
+        """Start copying a part to the host, and return a function that waits for the copy on another thread."""
 
     def write(self, part: Slice, values: np.ndarray) -> None:
         """Set a part."""
@@ -32,10 +32,10 @@ class Remote(Protocol):
         """Divide all values."""
 
     def accumulate(self, other: Remote) -> None:
-        """Add another vector in the same memory."""
+        """Add another vector on the same device."""
 
     def beside(self, values: np.ndarray) -> Remote:
-        """A new vector in the same memory, with these values."""
+        """Return a new vector with these values on the same device."""
 
 
 Vector = TypeVar("Vector", bound=np.ndarray | Remote)

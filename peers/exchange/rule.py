@@ -1,9 +1,9 @@
-"""An exchange rule: the contract that decides which values leave in a round, and how received values enter.
+"""The interface of an exchange rule, which decides what a round sends and how received values are applied.
 
-`gradients` and `parameters` are the two rules. A rule knows vectors, slices and codecs; it knows no bus and starts no
-thread. The main thread calls every method but `encode`, which is the sender thread's.
+The two rules are `gradients` and `parameters`. A rule works with vectors, slices and codecs; it uses no bus and starts
+no thread. The sender thread calls `encode`, and the main thread calls all other methods.
 
-Each array has one owner (`Owner`): a leaving vector names the owner of its array until its round has been published.
+Each array has one owner (`Owner`). An outgoing vector names the owner that gets its array back after publishing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ State = dict[str, np.ndarray]
 
 
 class Owner(enum.Enum):
-    """The owner of a leaving vector's array, which decides where the array goes when its round has been published."""
+    """The owner of an outgoing array, which determines what happens to it after publishing."""
 
     # The array goes back to the buffer pool.
     POOL = "pool"
@@ -39,12 +39,12 @@ class Owner(enum.Enum):
 
 @dataclass(frozen=True)
 class Leaving:
-    """The vector that leaves in a round: a slice and its values, float32 (part.size,).
+    """The part that a round sends: a slice and its values, float32 (part.size,).
 
     Attributes:
-        is_whole: whether the values are weights where other rounds send differences.
+        is_whole: whether the values are raw weights, although other rounds send differences.
         owner: the owner of the array.
-        complete: awaits the copy from a `Remote`; `values` and `extras` are right only after `encode` has called it.
+        complete: waits for the copy from a `Remote`. `values` and `extras` are valid only after `encode` has called it.
     """
 
     round: int
@@ -57,7 +57,7 @@ class Leaving:
 
 
 class Outgoing:
-    """Our own rounds that have been encoded and that the rule has not used yet, as the others read them.
+    """This worker's encoded but not yet applied rounds, as the others decode them.
 
     Thread-safe: the sender thread adds, the main thread takes.
 
@@ -72,7 +72,7 @@ class Outgoing:
         self.newest = 0
 
     def begin(self, round: int) -> None:
-        """A line of training begins, or goes on, after this round."""
+        """Start or resume training after this round."""
         with self._lock:
             self._published.clear()
             self.newest = round
@@ -89,7 +89,7 @@ class Outgoing:
             return self._published.get(round)
 
     def take(self, through: int) -> dict[int, Received]:
-        """Remove and return the rounds up to one."""
+        """Remove and return the rounds up to `through`."""
         with self._lock:
             due = [round for round in self._published if round <= through]
             return {round: self._published.pop(round) for round in due}
@@ -101,7 +101,7 @@ class Outgoing:
         return arrays, {"outgoing": fields}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
-        """The inverse of `state`; after `begin`."""
+        """The inverse of `state`. Call it after `begin`."""
         with self._lock:
             self._published = {one.round: one for one in in_flight.from_state("outgoing", arrays, values["outgoing"])}
 
@@ -110,31 +110,31 @@ class ExchangeRule(Protocol):
     """One exchange rule.
 
     Attributes:
-        counts: contributions that were not applied as they should have been, by reason.
-        screen: decides which contributions are used; its counts are the rule's.
+        counts: the contributions that could not be applied normally, by reason.
+        screen: the update filter, which shares `counts`.
     """
 
     screen: Screen
     counts: Counter[str]
 
     def begin(self, round: int) -> None:
-        """A line of training begins, or goes on from a checkpoint, after this round."""
+        """Start or resume training after this round."""
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
-        """Copy out the values that leave in a round; `values` is float32 (size,)."""
+        """Copy out the values that a round sends; `values` is float32 (size,)."""
 
     def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
-        """On the sender thread, in round order: the entries of a leaving vector.
+        """Encode an outgoing part. Called on the sender thread, in round order.
 
         Args:
-            extras: small numbers of the exchange's own for the header.
+            extras: the exchange's own scalars for the header.
         """
 
     def through(self, round: int, is_synchronous: bool) -> int:
-        """The newest round that is to be applied in this one."""
+        """Return the last round to apply during `round`."""
 
     def is_ready(self, through: int) -> bool:
-        """Whether all of our own rounds that applying needs have been encoded."""
+        """Whether this worker's own rounds are encoded far enough to apply up to `through`."""
 
     def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
         """Apply the received contributions.
@@ -142,21 +142,21 @@ class ExchangeRule(Protocol):
         Args:
             through: the newest round to apply; see the method `through`.
             values: float32 (size,); changed in place.
-            items: the peers' contributions, in worker and round order, ours to change.
-            sharers: how many peers share a mean.
+            items: the peers' contributions, in worker and round order. The rule may modify them.
+            sharers: how many peers count in a mean.
 
         Returns:
             `values`.
         """
 
     def reschedule(self, schedule: Schedule) -> None:
-        """The schedule changes: other parts hold from now on."""
+        """Switch to a new schedule of parts."""
 
     def begin_flush(self) -> int:
-        """After the last step: how many more rounds must be published until every value has left."""
+        """Start the flush after the last step, and return how many more rounds it must publish."""
 
     def has_rest(self) -> bool:
-        """After the flush has been collected: whether the values of `collect` are to be used."""
+        """Whether the caller must use the values that `collect` returned for the flush."""
 
     def state(self) -> tuple[State, dict[str, Any]]:
         """Vectors and small values for a checkpoint."""
@@ -164,23 +164,23 @@ class ExchangeRule(Protocol):
     def load_state(self, arrays: State, values: dict[str, Any]) -> None: ...
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
-        """For a checkpoint under a bound: all that belongs to our own rounds that have not been applied."""
+        """Return the state of this worker's unapplied rounds, for a checkpoint under a bound."""
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
-        """The inverse of `in_flight`; after `begin`."""
+        """The inverse of `in_flight`. Call it after `begin`."""
 
     def shared_sizes(self) -> dict[str, int]:
-        """Number of values of the vectors that a joiner takes over, by name."""
+        """Return the sizes of the vectors that a joining worker adopts, by name."""
 
     def shared(self) -> tuple[State, dict[str, Any]]:
-        """The vectors of `shared_sizes`, copied, and small values."""
+        """Return copies of the vectors of `shared_sizes`, and small values."""
 
     def applied(self, round: int) -> int:
-        """After `round` was collected: the newest round up to which contributions have been applied."""
+        """Return the last applied round, once `round` has been collected."""
 
     def load_shared(self, arrays: State, values: dict[str, Any], helper: int, round: int, applied: int) -> None:
-        """Take over the helper's state after `round`; the helper had applied contributions up to round `applied`.
+        """Adopt the state that the helper had after `round`, with contributions applied up to round `applied`.
 
         Raises:
-            KeyError, TypeError, ValueError: the state does not fit.
+            KeyError, TypeError, ValueError: the state is invalid.
         """

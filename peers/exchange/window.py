@@ -1,7 +1,7 @@
-"""The values of this worker that have not left yet.
+"""This worker's accumulated gradients that have not been sent yet.
 
-`GradientWindow` gathers every gradient of this worker and is emptied part by part. Ako keeps the sum of the last p
-gradients; a running vector that is zeroed slice by slice as it leaves is the same thing with one copy instead of p.
+`GradientWindow` accumulates every gradient, and is emptied part by part. Ako keeps the sum of the last p gradients. A
+running sum that is zeroed slice by slice as it is sent is equivalent, and needs one copy instead of p.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from peers.vectors.buffers import BufferPool
 
 
 class GradientWindow:
-    """The sum of the gradients of each part since the part last left. Owned by the main thread.
+    """For each part, the sum of the gradients since it was last sent. Owned by the main thread.
 
     Args:
         size: number of values in the vector.
-        buffers: the buffer pool for leaving parts.
+        buffers: the buffer pool for outgoing parts.
 
     Attributes:
-        is_dirty: whether any gradient may have gathered; with one part every gradient leaves at once.
+        is_dirty: whether the window may be non-zero. With a single part, every gradient is sent at once.
     """
 
     def __init__(self, size: int, buffers: BufferPool | None = None):
         self._buffers = buffers or BufferPool()
         self._values = np.zeros(size, dtype=np.float32)
-        # It has the values from the first gradient on that is a `Remote`.
+        # Replaces `_values` from the first `Remote` gradient on.
         self._remote: Remote | None = None
         self.is_dirty = False
 
     @property
     def is_remote(self) -> bool:
-        """Whether gradients must pass by `pass_through_remote`."""
+        """Whether gradients must be added with `pass_through_remote`."""
         return self._remote is not None
 
     def pass_through_remote(self, part: Slice, gradient: np.ndarray | Remote) -> Callable[[], np.ndarray]:
-        """As `pass_through`, with the window in the gradient's memory; returns the function that awaits the part."""
+        """Like `pass_through`, with the window on the gradient's device. Returns a function that waits for the part."""
         if isinstance(gradient, np.ndarray):
             assert self._remote is not None, "the first such gradient is remote"
             gradient = self._remote.beside(gradient)
@@ -56,11 +56,11 @@ class GradientWindow:
         """Add a gradient to the window and take out the sum of one part, in one pass over memory.
 
         Args:
-            part: the slice of the vector that leaves.
+            part: the slice to send.
             gradient: float32 (size,); not changed, not kept.
 
         Returns:
-            float32 (part.size,), the caller's own; the window is zero there afterwards.
+            float32 (part.size,), owned by the caller. That slice of the window is zero afterwards.
         """
         leaving = gradient[part.start : part.stop]
         view = self._values[part.start : part.stop]

@@ -1,8 +1,8 @@
-"""The agreement of a mode on a graph: a state is one or more whole vectors by name.
+"""The message layout of a mode on a graph: a state is one or more named, complete vectors.
 
 | kind    | carries | meaning |
 | ------- | ------- | ------- |
-| goodbye | map     | in the place of a state: the round before was the sender's last one |
+| goodbye | map     | posted instead of a state: the previous round was the sender's last |
 
 The other kinds are the vectors of the mode.
 """
@@ -21,7 +21,7 @@ class StateLayout(WholeVectors):
     """The layout of the states; see `peers.wire.layout.WholeVectors`.
 
     Attributes:
-        alternatives: groups of kinds. A state has one kind of each group, and all kinds that are in none.
+        alternatives: groups of kinds. A state has one kind from each group, plus all ungrouped kinds.
     """
 
     alternatives: tuple[frozenset[str], ...] = ()

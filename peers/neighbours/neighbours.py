@@ -1,14 +1,14 @@
-"""States on a graph: post our state, take the neighbours', average. Threads stay below this door.
+"""Gossip on a graph: post a state, read the neighbours' states, and average. All threads are internal.
 
     after the local steps of round t:
         post(t, state) -> take(t, state): wait for the neighbours of this round -> mix: the weighted average
 
-A state is read by the neighbours alone, and the newest one counts, so a worker's bytes, connections and memory depend
-on the number of its neighbours and on nothing else. The graph is a pure function of the round (`peers.vectors.graph`):
-every worker knows by itself whom to read, also where the graph is drawn anew in each round.
+Only the neighbours read a state, and only the latest one matters, so a worker's traffic, connections and memory depend
+only on its number of neighbours. The graph is a pure function of the round (`peers.vectors.graph`), so every worker
+knows whom to read, even if the graph is redrawn in each round.
 
-What always holds: the weights of a round add up to 1. The weight of a neighbour that is gone, late or refused goes to
-the own state; it is counted in `absent_weight`. With slack 0 and an equal seed two runs are equal to the last bit.
+Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to the own state, and
+is counted in `absent_weight`. With slack 0, two runs with the same seed are bitwise equal.
 
 Sources: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", NIPS 2017 (D-PSGD); Ho et al.,
 NIPS 2013, for the bound, which holds here between neighbours; Assran et al., "Stochastic Gradient Push", 2019, for
@@ -45,13 +45,13 @@ from peers.wire.encode import encode_fields, encode_state
 
 Load = Callable[[Vectors, dict[str, Any]], None]
 
-# A neighbour's lease is looked at about once in this time.
+# The approximate interval at which a neighbour's lease is polled.
 LOOK_S = 1.0
 
 
 @dataclass
 class Given:
-    """The states of one neighbour that were used since the start: how many, their bytes, and their age in rounds."""
+    """Totals over the states used from one neighbour: their count, bytes and staleness in rounds."""
 
     states: int = 0
     received_bytes: int = 0
@@ -59,24 +59,24 @@ class Given:
 
 
 def first_vector(peer: int, state: State) -> np.ndarray:
-    """The vector of a state that has only one, or whose first one is meant."""
+    """Return the first, or only, vector of a state."""
     return next(iter(state.vectors.values()))
 
 
 class Neighbours:
-    """One worker's part in the averages on a graph.
+    """One worker's side of averaging on a graph.
 
     Args:
-        bus: our door; `claim` and `meet` of the rendezvous come before `start`.
-        layout: the agreement of all workers.
+        bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
+        layout: the message layout that all workers share.
         graph: whom each worker reads in each round.
-        options: bound, screening and patience.
-        lease: our own lease.
-        log: called with one line for a person.
+        options: the staleness bound, update filter and timeouts.
+        lease: this worker's lease.
+        log: receives each log line.
 
     Attributes:
-        roster: the neighbours, and the place where the main thread waits.
-        states: their newest states.
+        roster: the neighbours; the main thread waits on it.
+        states: their latest states.
         mix: the weighted average of what `take` returns; see `Weighing.mix`.
     """
 
@@ -111,29 +111,29 @@ class Neighbours:
 
     @property
     def kept_rounds(self) -> int:
-        """How many rounds a board keeps: the newest whole one, and the one that is being written.
+        """How many rounds a board retains: usually the latest complete one, and the one being written.
 
-        On a graph that changes with slack 0, a worker needs exactly this round of a neighbour that may be as many
-        rounds ahead as the graph is wide.
+        On a dynamic graph with slack 0, a worker needs exactly its own round from a neighbour that may be ahead by up
+        to the graph's diameter.
         """
         return kept_rounds(self._graph, self._options.slack)
 
-    # --- beginning ----------------------------------------------------------------------------
+    # --- start --------------------------------------------------------------------------------
 
     def start(self, start: Start, round: int, sizes: Mapping[str, int] | None = None, load: Load | None = None) -> int:
-        """Begin to read the neighbours; returns the round after which this worker goes on.
+        """Start reading the neighbours. Returns the round after which this worker continues.
 
-        A worker that comes back keeps its own checkpoint where that is at most `slack` rounds behind the furthest
-        neighbour, and takes that neighbour's state elsewhere.
+        A returning worker keeps its own checkpoint if that is at most `slack` rounds behind the most advanced
+        neighbour. Otherwise it adopts that neighbour's state.
 
         Args:
             start: the result of the rendezvous.
-            round: the round that the loaded checkpoint ended with; 0 for the beginning.
-            sizes: for a join, number of values of the helper's vectors by name.
+            round: the last round of the loaded checkpoint; 0 for a fresh start.
+            sizes: for a join, the sizes of the helper's vectors by name.
             load: for a join, called with the helper's vectors and values.
 
         Raises:
-            StalledError, BusError, MessageError: for a join, the helper's state did not come; meet again.
+            StalledError, BusError, MessageError: for a join, the helper's state did not arrive; repeat the rendezvous.
         """
         self._round = round
         if start.kind == "join":
@@ -154,11 +154,11 @@ class Neighbours:
         return self._round
 
     def _take_over(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
-        """Load the state of the helper; returns the round that it belongs to."""
+        """Load the helper's state, and return its round."""
         assert start.helper is not None and load is not None, "a join has a helper and somewhere to put its state"
         helper = start.helper
         self._log(f"the others are training; asking worker {helper} for its state")
-        # The helper finds the request in our lease.
+        # The helper reads the request from this worker's lease.
         self._lease.show(phase="joining", helper=helper)
         layout, incarnation = layout_of(self._layout.fingerprint, sizes), start.incarnations[helper]
         vectors, facts = await_state(
@@ -175,10 +175,11 @@ class Neighbours:
         return round
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
-        """Between two steps: give our state to the neighbours that have asked for it.
+        """Send this worker's state to the neighbours that requested it. Call it between two steps.
 
         Args:
-            make_state: returns float32 vectors by name, which are ours to keep, and a small map of values.
+            make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
+                values.
         """
         self._shelf.tidy()
         for peer, incarnation in self.states.requests().items():
@@ -193,12 +194,12 @@ class Neighbours:
     def post(
         self, round: int, vectors: Mapping[str, np.ndarray], extras: Mapping[str, float] | None = None, to: int = -1
     ) -> None:
-        """Post our state of a round; the values may change afterwards.
+        """Post this worker's state for a round. The caller may modify the vectors afterwards.
 
         Args:
             vectors: float32 by name, of the layout's kinds and sizes.
-            extras: small numbers that go with them.
-            to: the neighbour for which the state is, where each gets its own; -1 for all.
+            extras: scalars to send with them.
+            to: the recipient, if each neighbour gets its own state; -1 for all.
         """
         said = dict(extras or {})
         if self.roster.stop_at is not None:
@@ -208,7 +209,7 @@ class Neighbours:
         def write(vectors: Mapping[str, np.ndarray]) -> None:
             self._bus.post(round, encode_state(self._layout, round, vectors, said), self.kept_rounds, board)
 
-        # Without slack our next step is to wait for the others' states of this round.
+        # With slack 0 this thread waits for the neighbours next anyway, so it can write the state itself.
         if self._options.slack == 0 and self._session.run(lambda: write(vectors)):
             return
         copies: Vectors = {}
@@ -224,14 +225,14 @@ class Neighbours:
         self._session.submit(write_copies)
 
     def submit(self, job: Callable[[], None]) -> None:
-        """Queue a job for the sender thread, after what was posted before, and before what is posted later."""
+        """Queue a job for the sender thread, in order with the posts."""
         self._session.submit(job)
 
     def collect(self, round: int, absent: Collection[int] = ()) -> dict[int, State]:
-        """Wait for the neighbours' states of a round; returns them by worker, in order, as they came.
+        """Wait for the neighbours' states of a round, and return them unfiltered, in worker order.
 
         Args:
-            absent: neighbours that are awaited, but count as gone.
+            absent: neighbours that are waited for, but whose states are ignored.
 
         Raises:
             StalledError: a live neighbour posted nothing for the stall timeout.
@@ -244,7 +245,7 @@ class Neighbours:
         self._round = round
         self.roster.until(lambda: not self.states.missing() and not self.roster.lacking(round), self._describe)
         found = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
-        # The next round's states may come while we average and train.
+        # Prefetch the next round's states while the caller averages and trains.
         self._seek(round + 1)
         return found
 
@@ -255,12 +256,12 @@ class Neighbours:
         read: Callable[[int, State], np.ndarray] = first_vector,
         absent: Collection[int] = (),
     ) -> Taken:
-        """Collect the neighbours' states of a round, and screen them. Arguments and errors also as of `collect`.
+        """Like `collect`, but also apply the update filter and compute the weights.
 
         Args:
-            own: our vector of this round, float32 (size,); those of the neighbours are compared with it.
-            read: makes the vector of a neighbour's state, float32 (size,); a ValueError or KeyError means that it has
-                none.
+            own: this worker's vector of this round, float32 (size,), with which the neighbours' are compared.
+            read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
+                there is none.
         """
         taken, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
         used, weights = taken.states, taken.weights
@@ -269,7 +270,7 @@ class Neighbours:
             self._absences += len(expected) - len(used)
             self._absent_weight += weights[self._me] - self._graph.weights(self._me, round)[self._me]
         if round % self._options.rounds_a_step == 1 % self._options.rounds_a_step:
-            # Absent neighbours and old states would make it too small.
+            # Absent neighbours and stale states would make the distance too small.
             is_whole = len(used) == len(expected) and all(state.round == round for state in used.values())
             squares = (weights[peer] * distances[peer] ** 2 for peer in used)
             self._distance = math.sqrt(sum(squares)) if is_whole else None
@@ -278,10 +279,10 @@ class Neighbours:
         return taken
 
     def note_used(self, peer: int, state: State, more_bytes: int = 0) -> None:
-        """Count a state of the newest round as used.
+        """Count a state as used in the current round.
 
         Args:
-            more_bytes: read from the peer beside the state.
+            more_bytes: bytes read from the peer in addition to the state.
         """
         staleness = max(0, self._round - state.round)
         self._staleness.append(staleness)
@@ -299,18 +300,18 @@ class Neighbours:
             return self.roster.lacks(self._round)
         return f"the state of round {self._round} of worker {names(self.states.missing())}"
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- end ----------------------------------------------------------------------------------
 
     def ask_to_stop(self, step: int) -> None:
-        """All workers stop after the same step. The news travels with the states, so that all hear of it in time."""
+        """Propose a common last step, late enough for the proposal to reach all workers along with the states."""
         options = self._options
         rounds = 2 * (1 + (options.slack or 0)) * max(1, self._graph.diameter)
         self.roster.stop(step + 1 + -(-rounds // options.rounds_a_step))
 
     def finish(self, round: int) -> None:
-        """Say goodbye after our last round. Our last states stay readable for the neighbours that still need them."""
+        """Say goodbye after the last round. The last states stay readable for neighbours that still need them."""
         boards = [str(peer) for peer in self._graph.ever(self._me)] if self._options.is_direct else [""]
-        # Without a bound a neighbour may have read none of the states that name the last step.
+        # Without a bound, a neighbour may have missed every state that carried the stop step.
         fields = {} if self.roster.stop_at is None else {"stop": self.roster.stop_at}
         entries = encode_fields(self._layout, "goodbye", round + 1, fields)
         for name in boards:
@@ -318,15 +319,14 @@ class Neighbours:
         self._session.drain()
 
     def close(self) -> None:
-        """Stop the threads; the bus is the caller's to close."""
+        """Stop the threads. The caller closes the bus."""
         self._session.close()
 
     def stats(self) -> dict[str, Any]:
-        """Since the start: bytes, seconds, unused states by reason, the neighbours' weight that our own state got, and
-        what each neighbour gave; since the last call: how old the used states were, in rounds.
+        """Return the statistics. Staleness, in rounds, covers the time since the last call; the counts are cumulative.
 
-        `distance` is that of the newest step's first round: the root of the neighbours' squared distances from our
-        vector, each times its weight; None where not all of them were there with a state of this round.
+        `distance` is the root of the weighted sum of the neighbours' squared distances from this worker's vector, in
+        the first round of the latest step. It is None unless every neighbour contributed a state of that round.
         """
         staleness, self._staleness = self._staleness, []
         found = self._session.stats(self._screen)

@@ -1,4 +1,4 @@
-"""How states are averaged on a graph: the bound and the rounds, as plain values."""
+"""The options of averaging on a graph."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from peers import options
 
 @dataclass(frozen=True)
 class Options(options.Options):
-    """How a worker deals with its neighbours; also the limits of `peers.options.Options`.
+    """The options of averaging on a graph, in addition to those of `peers.options.Options`.
 
     Attributes:
         slack: how many rounds old a neighbour's state may be; None for no bound.
-        lead: how many rounds ahead of us a neighbour may be; None for as many as the slack allows on the graph.
-        rounds_a_step: how many rounds of averaging a step has.
-        is_direct: whether each neighbour gets a state of its own instead of one for all.
+        lead: how many rounds ahead a neighbour may be; None to derive it from the slack and the graph's diameter.
+        rounds_a_step: the number of averaging rounds per step.
+        is_direct: whether each neighbour gets its own state, instead of a shared one.
     """
 
     slack: int | None = 0

@@ -1,11 +1,11 @@
-"""Large vectors that change rarely, given by reference: a state names a version, and a peer without it reads it once.
+"""Large, rarely changing vectors passed by reference: a state names a version, and a peer that lacks it fetches it.
 
-    parcels.put("generator", 7, vectors)                  before the state that names version 7 is posted
-    parcels.order([Order(2, "generator", "a1b2", 7)])     read on threads of their own, all at once
-    parcels.found()                                       what has come since the last call
+    parcels.put("generator", 7, vectors)                  before posting the state that names version 7
+    parcels.order([Order(2, "generator", "a1b2", 7)])     fetches concurrently, on background threads
+    parcels.found()                                       what has arrived since the last call
 
-What always holds: a version is written once for all readers, and read once by each. A parcel that does not fit is none,
-and costs its reader nothing but its bytes.
+Invariants: a version is written once for all readers, and read once by each. An invalid parcel is treated as missing,
+and costs its reader only the transfer.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MOST_THREADS = 8
 
 
 class Order(NamedTuple):
-    """A version of a parcel of a peer."""
+    """Identifies one version of a peer's parcel."""
 
     peer: int
     name: str
@@ -36,16 +36,16 @@ class Order(NamedTuple):
 
 
 class Parcels:
-    """Our own parcels, and those that we read. Each has a board, whose rounds are its versions.
+    """Publishes this worker's parcels, and fetches the peers'. Each parcel has a board, whose rounds are its versions.
 
     Args:
-        bus: our door.
+        bus: this worker's bus.
         submit: queues a job for the sender thread.
-        fingerprint: of the workers' agreement.
+        fingerprint: the fingerprint of the shared layout.
         sizes: the number of values of each vector, by parcel and by name.
-        codecs: write and read the vectors, by parcel.
+        codecs: the codec of each parcel.
         kept: how many versions of a parcel stay readable.
-        touch: called when something has come.
+        touch: called when a fetch completes.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Parcels:
         self.counts: Counter[str] = Counter()
 
     def put(self, name: str, version: int, vectors: Vectors) -> None:
-        """Write a version, after all that was submitted before; the oldest one that nobody needs any more goes.
+        """Queue a version for writing. The oldest version beyond `kept` is dropped.
 
         Args:
             vectors: float32 by name, not to be changed afterwards.
@@ -79,7 +79,7 @@ class Parcels:
         self._submit(partial(post_state, self._bus, self._layouts[name], name, version, vectors, {}, kept))
 
     def order(self, orders: Collection[Order]) -> None:
-        """Begin to read versions of peers, except for those that are on their way."""
+        """Start fetching these versions, unless they are already being fetched."""
         with self._lock:
             new = [order for order in dict.fromkeys(orders) if order not in self._ordered]
             self._ordered |= set(new)
@@ -94,7 +94,7 @@ class Parcels:
         reason = ""
         try:
             sought = Sought(order.incarnation, order.version, order.version, order.name)
-            # It was there before the state that names it. If it is not, a newer version will be named soon.
+            # The version was written before the state that names it. If it is gone, a newer one will be named soon.
             found = fetch_state(self._bus, self._layouts[order.name], order.peer, sought)
             vectors = None if found is None else found[0]
         except MessageError as error:
@@ -109,16 +109,16 @@ class Parcels:
         self._touch()
 
     def is_waiting(self) -> bool:
-        """Whether something that was ordered has not come yet."""
+        """Whether any fetch is still pending."""
         return bool(self._ordered)
 
     def found(self) -> dict[Order, Vectors | None]:
-        """The parcels that have come since the last call; None for one that cannot be used."""
+        """Return the parcels fetched since the last call; None for a missing or invalid one."""
         with self._lock:
             found, self._found = self._found, {}
             return found
 
     def close(self) -> None:
-        """Read nothing more."""
+        """Cancel the pending fetches."""
         if self._threads is not None:
             self._threads.shutdown(wait=True, cancel_futures=True)

@@ -1,4 +1,4 @@
-"""Reads the boards of the neighbours on one server, and what their leases say."""
+"""Reads the boards and leases of the neighbours on one server."""
 
 from __future__ import annotations
 
@@ -18,23 +18,24 @@ from peers.types import Lease, Posted, Sought
 from peers.vectors.pool import POOL
 from peers.wire.header import decode_header, is_chunk
 
-# The connections to a server without any neighbour are closed after this time.
+# The connections to a server that has no current neighbour are closed after this time.
 IDLE_S = 30.0
-# A look ends after this time where something else may be of interest meanwhile.
+# The read timeout when other boards or leases may need attention in the meantime.
 SHORT_S = 0.02
-# Other looks end after this time.
+# The read timeout otherwise.
 LONG_S = 1.0
 
 
 class BoardReader(ServerReader):
-    """See `peers.session.reader.ServerReader`; a turn looks at boards instead of reading logs.
+    """A `peers.session.reader.ServerReader` that reads boards instead of outboxes.
 
     Args:
-        states: the mailbox; it takes the states, and tells what to look for.
-        lease: our own lease, which passes on what the neighbours' leases say.
-        sides: notes which workers are silent.
-        acquaintances: the peers whose leases are always looked at; those of the others only in their rounds.
-        arguments: as of `ServerReader`.
+        states: the mailbox, which receives the states and says which rounds to read.
+        lease: this worker's lease, which relays the heartbeats from the neighbours' leases.
+        sides: detects unreachable workers.
+        acquaintances: the peers whose leases are always polled. The others' are polled only in rounds in which they are
+            neighbours.
+        arguments: as in `ServerReader`.
     """
 
     def __init__(
@@ -45,7 +46,7 @@ class BoardReader(ServerReader):
         self._here = self._bus.servers[self._server]
         self._acquaintances = [peer for peer in self._here if peer in acquaintances]
         self._idle_since: float | None = None
-        # Per neighbour the round that was looked at once more, because it had changed on its way.
+        # By neighbour: the round that was reread because it was corrupted in transit.
         self._doubted_rounds: dict[int, int] = {}
 
     def stop(self) -> None:
@@ -66,7 +67,7 @@ class BoardReader(ServerReader):
         return {}
 
     def _follow(self, peer: int, incarnation: str) -> None:
-        """A board has no cursor: its lease tells from which round on it counts."""
+        """Do nothing: a board has no cursor, and the peer's lease gives its first round."""
 
     def _watch(self, leases: Mapping[int, Lease | None]) -> None:
         super()._watch(leases)
@@ -85,7 +86,7 @@ class BoardReader(ServerReader):
             self._log(line)
 
     def _read_on(self) -> None:
-        """Read the last states of a peer that is gone; who else is there has to wait."""
+        """Read the last states of a departed peer, before serving the other peers."""
         while self._look(SHORT_S):
             pass
 
@@ -118,7 +119,7 @@ class BoardReader(ServerReader):
             found = [received for entry in posted.entries or () if (received := self._decoder.feed(entry))]
         except MessageError as error:
             if error.is_damage and self._doubted_rounds.get(peer) != posted.round:
-                # An entry changed on its way: the round is looked at once more.
+                # An entry was corrupted in transit, so read the round once more.
                 self._states.count("damaged")
                 self._doubted_rounds[peer] = posted.round
                 return
@@ -128,7 +129,7 @@ class BoardReader(ServerReader):
         self._states.put(peer, posted.round, found)
 
     def _drop(self, peer: int, reason: str) -> None:
-        """Drop a peer whose lease is gone, unless its board has a goodbye; a server that is silent has no news."""
+        """Drop a peer whose lease is gone, after checking its board for a goodbye if the server responds."""
         record = self._roster.peers[peer]
         if not self._outage.is_on and record.takes_part:
             posted = self._bus.look({peer: Sought(record.incarnation, record.clock + 1, None, self._states.board)}, 0.0)

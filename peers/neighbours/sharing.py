@@ -1,18 +1,19 @@
-"""The part of a worker's weights that travels in a round: all of them, or the part that tells the neighbours most.
+"""Sharing strategies: which of a worker's weights it sends in a round.
 
-| sharing   | travels | for the rest a neighbour takes |
-| --------- | ------- | ------------------------------ |
+| sharing   | sends | for the rest, a neighbour uses |
+| --------- | ----- | ------------------------------ |
 | `Full`    | all weights | |
-| `TopK`    | the weights that have changed most since they travelled last | its own weights |
-| `Random`  | weights at random places, which follow from the seed, the sender and the round | its own weights |
-| `Wavelet` | the largest changes among the wavelet coefficients; of how many, each round draws | its own coefficients |
-| `Choco`   | the largest differences from what the neighbours know of the worker | what it knows already |
+| `TopK`    | the weights that changed most since they were last sent | its own weights |
+| `Random`  | weights at random positions, derived from the seed, sender and round | its own weights |
+| `Wavelet` | the wavelet coefficients that changed most; their number is drawn per round | its own coefficients |
+| `Choco`   | the largest differences from the neighbours' copy of the worker | that copy |
 
-A sharing offers vectors to post, and a public vector: as the neighbours' vectors are read, so this one is our own. The
-average is taken over public vectors, and the weights move as far as our own public vector would have to.
+A strategy returns the vectors to post, and a public vector: this worker's counterpart of the vectors reconstructed from
+the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
+that average and the own public vector.
 
-What always holds: with all values sent (fraction 1, and step 1 for Choco) each gives the averages of `Full` to
-rounding, and Choco never moves the mean of all workers.
+Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `Full` up to rounding.
+Choco preserves the mean of all workers.
 
 Sources: Alistarh et al., "The Convergence of Sparsified Gradient Methods", NeurIPS 2018; Dhasade et al., "Get More for
 Less in Decentralized Learning Systems" (JWINS), ICDCS 2023; Koloskova, Stich, Jaggi, "Decentralized Stochastic
@@ -33,9 +34,9 @@ from peers.codecs.sparse import Sparse as Chosen
 from peers.neighbours.states import State
 
 MODEL = "model"
-# JWINS' transform.
+# The wavelet transform of JWINS.
 WAVELET, LEVELS, BORDER = "sym2", 4, "periodization"
-# CHOCO: our own copy in a checkpoint; and how many rounds lie between a question and its answer.
+# CHOCO: the checkpoint key of the own copy, and the rounds between requesting and receiving the full weights.
 OWN, ANSWER_ROUNDS = "own", 2
 
 
@@ -43,9 +44,9 @@ class Offer(NamedTuple):
     """The part of a state that a worker posts.
 
     Attributes:
-        vectors: float32 by kind; NaN where a value does not travel.
-        extras: small numbers that go with them.
-        public: our own vector among those that the neighbours' states are read as.
+        vectors: float32 by kind; NaN for values that are not sent.
+        extras: scalars to send with them.
+        public: this worker's public vector.
     """
 
     vectors: dict[str, np.ndarray]
@@ -54,14 +55,14 @@ class Offer(NamedTuple):
 
 
 class Full:
-    """All weights travel. The base of the others; not thread-safe.
+    """Sends all weights. The base class of the other strategies; not thread-safe.
 
     Args:
         size: number of weights.
-        codec: of the values.
+        codec: the codec for the values.
 
     Attributes:
-        kinds: size and codec of the vectors that may travel, by kind; a state has one of them.
+        kinds: the size and codec of each kind of vector that may be sent. A state has one of them.
     """
 
     def __init__(self, size: int, codec: Codec):
@@ -70,11 +71,11 @@ class Full:
         self._public = np.zeros(0, np.float32)
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
-        """Go on after a round.
+        """Start or resume after a round.
 
         Args:
-            values: our weights after it.
-            saved: the result of `state` then; empty for a beginning or another worker's state.
+            values: this worker's weights after that round.
+            saved: the result of `state` at that round; empty for a fresh start or after a join.
         """
 
     def state(self) -> dict[str, np.ndarray]:
@@ -82,39 +83,39 @@ class Full:
         return {}
 
     def offer(self, round: int, values: np.ndarray) -> Offer:
-        """The part of our weights, float32 (size,), that travels in a round."""
+        """Select the part of the weights, float32 (size,), to send in a round."""
         return Offer({MODEL: values}, {}, values)
 
     def read(self, peer: int, state: State) -> np.ndarray:
-        """The public vector of a neighbour. Raises KeyError: the state has none."""
+        """Reconstruct a neighbour's public vector. Raises KeyError if the state lacks it."""
         return state.vectors[MODEL]
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
-        """The weights after a round.
+        """Return the weights after a round.
 
         Args:
-            public: our own public vector.
+            public: this worker's public vector.
             mixed: the average of all public vectors; may be changed.
-            own: the weight of our own one in it.
+            own: the weight of this worker's vector in that average.
         """
         if not self._codec.is_exact:
-            # The neighbours lack the part of our values that the codec has dropped.
+            # Keep the encoding error locally, because the neighbours did not receive it.
             mixed += np.float32(1 - own) * (values - round_off(self._codec, values.copy()))
         return mixed
 
 
 class TopK(Full):
-    """The weights that have changed most since they travelled last.
+    """Sends the weights that changed most since they were last sent.
 
     Args:
-        fraction: of the weights, in (0, 1].
+        fraction: the fraction of the weights to send, in (0, 1].
     """
 
     def __init__(self, size: int, codec: Codec, fraction: float):
         super().__init__(size, codec)
         self._chosen = Chosen(fraction, codec)
         self.kinds = {MODEL: (size, self._chosen)}
-        # Each value as it travelled last.
+        # Each value as it was last sent.
         self._travelled = np.zeros(0, np.float32)
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
@@ -150,12 +151,12 @@ class TopK(Full):
 
 
 class Wavelet(TopK):
-    """JWINS: as `TopK`, of the wavelet coefficients; each round draws one of several fractions.
+    """JWINS: `TopK` on the wavelet coefficients, with one of several fractions drawn in each round.
 
     Args:
-        fractions: of the coefficients, in (0, 1].
-        seed: of the draws, the same on every worker.
-        worker: our number.
+        fractions: the possible fractions of the coefficients to send, in (0, 1].
+        seed: the seed of the draws, the same on every worker.
+        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fractions: Sequence[float], seed: int, worker: int):
@@ -187,12 +188,12 @@ class Wavelet(TopK):
 
 
 class Random(Full):
-    """Weights at random places. No place travels: it follows from the seed, the sender and the round.
+    """Sends weights at random positions. The positions are derived from the seed, sender and round, and not sent.
 
     Args:
-        fraction: of the weights, in (0, 1].
+        fraction: the fraction of the weights to send, in (0, 1].
         seed: the same on every worker.
-        worker: our number.
+        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fraction: float, seed: int, worker: int):
@@ -218,12 +219,12 @@ class Random(Full):
 
 
 class Copy(NamedTuple):
-    """Our copy of a neighbour's weights.
+    """This worker's copy of a neighbour's weights.
 
     Attributes:
         values: float32 (size,).
-        round: the round since which they hold.
-        incarnation: of the neighbour; "" after a start from a checkpoint, where any one may go on.
+        round: the round of its last update.
+        incarnation: the neighbour's incarnation; "" after loading a checkpoint, which matches any.
     """
 
     values: np.ndarray
@@ -236,15 +237,15 @@ class Copy(NamedTuple):
 
 
 class Choco(Full):
-    """CHOCO-SGD: the neighbours keep a copy of what they know of a worker, and it sends the largest differences.
+    """CHOCO-SGD: the neighbours keep a copy of a worker's weights, and it sends the largest differences from that copy.
 
-    The states of all rounds are needed, in order. A worker that lacks one asks for all weights, which come two rounds
-    later; until then that neighbour counts as equal to the worker itself.
+    Every round's state is needed, in order. A worker that misses one requests the full weights, which arrive two rounds
+    later. Until then it treats that neighbour as equal to itself.
 
     Args:
-        fraction: of the weights, in (0, 1].
+        fraction: the fraction of the weights to send, in (0, 1].
         step_size: gamma in the paper; a smaller fraction needs a smaller one.
-        worker: our number.
+        worker: this worker's number.
     """
 
     def __init__(self, size: int, codec: Codec, fraction: float, step_size: float, worker: int):
@@ -252,10 +253,10 @@ class Choco(Full):
         self._chosen, self._step_size, self._me = Chosen(fraction, codec), step_size, f"ask{worker}"
         self.kinds = {MODEL: (size, self._chosen), "whole": (size, codec)}
         self._round = 0
-        # The copy of our weights that the neighbours have; empty before the first round.
+        # The neighbours' copy of this worker's weights; empty before the first round.
         self._own = np.zeros(0, np.float32)
         self._copies: dict[int, Copy] = {}
-        # By neighbour the round in which we noticed that something is missing.
+        # By neighbour: the round in which a missed state was noticed.
         self._asked: dict[int, int] = {}
         self._is_asked = False
 
@@ -266,7 +267,7 @@ class Choco(Full):
         self._round = round
 
     def state(self) -> dict[str, np.ndarray]:
-        # A copy that lacks a round would be taken for a whole one later.
+        # Omit outdated copies, which would be mistaken for current ones after loading.
         known = {str(peer): copy.values for peer, copy in self._copies.items() if copy.round == self._round}
         return known | ({OWN: self._own} if self._own.size else {})
 
@@ -299,7 +300,7 @@ class Choco(Full):
             values = copy.values
             self._add(values, state.vectors[MODEL])
         else:
-            # The answer to an earlier question takes two rounds.
+            # Do not repeat a request before its reply is due, two rounds later.
             if self._round > self._asked.get(peer, -ANSWER_ROUNDS) + ANSWER_ROUNDS:
                 self._asked[peer] = self._round
             return self._own
@@ -312,10 +313,10 @@ class Choco(Full):
 
 
 def build(settings: Any, size: int, codec: Codec, seed: int, worker: int) -> Full:
-    """The sharing of a mode's settings.
+    """Build the sharing strategy from a mode's settings.
 
     Args:
-        settings: with a tag and its fields; see `degan.settings.schema.modes.gossip`.
+        settings: a tagged struct; see `degan.settings.schema.modes.gossip`.
         seed: the same on every worker.
 
     Raises:

@@ -1,8 +1,8 @@
-"""Which workers have gone silent: dead, or on the other side of a network that is cut. Pure.
+"""Detects unreachable workers: dead, or on the other side of a network partition. No I/O.
 
-Every lease says when each worker has last renewed its own, as far as its writer has heard. This news passes from lease
-to lease, so it takes as many renewals as the graph is wide. A worker of which nothing new comes for longer than that is
-silent: no path of live neighbours leads to it.
+Every lease holds the time of each worker's last renewal, as far as its writer knows. These times spread from lease to
+lease, which takes as many renewals as the graph's diameter. A worker whose time stays unchanged for longer than that is
+unreachable: no path of live neighbours leads to it.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from peers.session.lease import ENDED
 
 
 class Sides:
-    """The news of all workers, as one of them hears it. Not thread-safe.
+    """One worker's view of which workers are reachable. Not thread-safe.
 
     Args:
-        worker: our number.
-        limit_s: for how long nothing new may come of a worker that is alive.
+        worker: this worker's number.
+        limit_s: the longest time that a reachable worker's heartbeat can stay unchanged.
     """
 
     def __init__(self, worker: int, limit_s: float):
@@ -26,11 +26,11 @@ class Sides:
         self._silent: frozenset[int] = frozenset()
 
     def note(self, heard: Sequence[int], now_s: float) -> str | None:
-        """Take the newest times; returns a line for a person where other workers are silent than before.
+        """Record the latest heartbeats, and return a log line if the set of unreachable workers has changed.
 
         Args:
-            heard: as in `peers.types.Lease`; a worker that has ended is never silent.
-            now_s: seconds, monotonic.
+            heard: as in `peers.types.Lease`. A worker that has finished never counts as unreachable.
+            now_s: the monotonic time.
         """
         for worker, time_s in enumerate(heard):
             if time_s and self._heard.get(worker, (0,))[0] != time_s:

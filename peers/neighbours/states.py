@@ -1,18 +1,19 @@
-"""The newest states of the neighbours, from the threads that read to the main thread, which waits for them.
+"""Passes the neighbours' latest states from the reader threads to the main thread.
 
-The main thread says for which round it seeks states. The reader threads ask which rounds to look for, and hand in what
-they have found. A state of a neighbour is usable in our round while it is at most `slack` rounds old, and the newest
-one counts. With slack 0 exactly the state of the same round counts, so a run repeats bit by bit. Without a bound (None)
-nobody is awaited. Each neighbour's state is read at most once for each of our rounds, so that a fast neighbour costs a
-slow worker no more than a slow one does.
+The main thread sets the round for which it needs states. The reader threads ask which rounds to read, and deliver what
+they find. A neighbour's state is usable while it is at most `slack` rounds old, and the latest one is used. With slack
+0 only the state of the same round is usable, so runs are bitwise reproducible. Without a bound (None), nothing is
+waited for. Each neighbour is read at most once per round of this worker, so a fast neighbour costs a slow worker no
+extra traffic.
 
-With slack 0 a reader looks for a neighbour's next state as soon as it has one, so the main thread need not wake it for
-each round. A state that comes before our next round waits for that round.
+With slack 0 a reader prefetches a neighbour's next state as soon as it has the current one, so the main thread need not
+wake it in each round. A prefetched state is held until its round.
 
-What always holds: a neighbour holds us up only while it is here and may still post a usable state. A neighbour that
-follows us is at most slack + 1 rounds ahead, and an honest worker at distance d at most d (slack + 1). A board that has
-only later rounds therefore means one of two things. Where it is so with most neighbours, we are behind, and take their
-later states until we have caught up. A single neighbour so far ahead is absent until its round comes.
+Invariants: a neighbour blocks this worker only while it is alive and can still post a usable state. A neighbour that
+follows this worker is at most slack + 1 rounds ahead, and an honest worker at distance d at most d (slack + 1). A board
+that has only later rounds therefore means one of two things. If most neighbours are that far ahead, this worker is
+behind, and uses their later states until it has caught up. A single such neighbour counts as absent until this worker
+reaches its round.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ class State(NamedTuple):
     """A neighbour's state of one round.
 
     Attributes:
-        incarnation: of the neighbour.
-        vectors: float32 by name; they may not be changed.
-        extras: small numbers that go with them.
+        incarnation: the neighbour's incarnation.
+        vectors: float32 by name; read-only.
+        extras: scalars sent with them.
     """
 
     round: int
@@ -48,15 +49,15 @@ class States(Mailbox):
     """The states of one worker's neighbours.
 
     Args:
-        worker: our number.
-        roster: of the neighbours; a clock is the newest round whose state has been read, -1 for none.
-        options: the bound, and the rounds of a step.
+        worker: this worker's number.
+        roster: the neighbours. A neighbour's clock is the latest round read from it, or -1.
+        options: the staleness bound, and the rounds per step.
         lead: how many rounds an honest neighbour can be ahead of this worker.
-        refused: as of `Mailbox`.
+        refused: as in `Mailbox`.
 
     Attributes:
-        board: the name of the board that each neighbour has for us.
-        is_behind: whether the neighbours' later states count as well, until this worker has caught up.
+        board: the name of the board that each neighbour writes for this worker.
+        is_behind: whether later states are accepted too, until this worker has caught up.
     """
 
     def __init__(self, worker: int, roster: Roster, options: Options, lead: int, refused: Callable[[int, str], None]):
@@ -64,31 +65,30 @@ class States(Mailbox):
         self._worker, self._slack, self._lead = worker, options.slack, lead
         self.board, self._rounds_a_step = str(worker) if options.is_direct else "", options.rounds_a_step
         self.is_behind = False
-        # Wakes the reader threads that have nothing to look for.
+        # Wakes the idle reader threads.
         self._sought_more = threading.Condition(roster.lock)
         self._round, self._peers = 0, frozenset[int]()
-        # By neighbour the first round on its board, where that was too late for us.
+        # By neighbour: the first round on its board, if that is ahead of the usable range.
         self._ahead: dict[int, int] = {}
         # The neighbours of this round that have not been read for it yet.
         self._unread: set[int] = set()
-        # Those of them that are neighbours in the next round too, and their states that came before that round: by peer
-        # its incarnation and the messages.
+        # The workers that are also neighbours in the next round, and their prefetched incarnation and messages.
         self._next: frozenset[int] = frozenset()
         self._early: dict[int, tuple[str, list[Received] | None]] = {}
-        # Neighbours of this round that are not known yet; their leases tell where they stand.
+        # Neighbours of this round whose leases have not been read yet.
         self._unmet: set[int] = set()
-        # The peers whose Redis does not answer now: nobody waits for a lease there.
+        # The peers whose Redis is not responding; their leases are not waited for.
         self._silent: set[int] = set()
         self._states: dict[int, State] = {}
         self._replaced: list[State] = []
-        # By peer the incarnation that has asked for our state, and the one that has got it.
+        # By peer: the incarnation that has requested this worker's state, and the one that has received it.
         self._requests: dict[int, str] = {}
         self._granted: dict[int, str] = {}
 
     # --- called by the reader threads: the boards ---------------------------------------------
 
     def sought(self, peers: Collection[int], timeout_s: float) -> dict[int, Sought]:
-        """The rounds to look for on the boards of some peers; waits for a while if there are none."""
+        """Return the rounds to read from these peers' boards; wait up to `timeout_s` if there are none."""
         with self.roster.lock:
             found = self._sought(peers)
             if not found and timeout_s:
@@ -107,9 +107,9 @@ class States(Mailbox):
         return found
 
     def _usable_rounds(self, number: int, round: int) -> tuple[int, int | None] | None:
-        """The lowest and the highest round of a neighbour that would serve us in `round`; None for no such rounds.
+        """Return the lowest and highest round of a neighbour that is usable in `round`, or None.
 
-        A highest round of None stands for no limit.
+        A highest round of None means no limit.
         """
         peer = self.roster.peers[number]
         if not self._may_post(number, round):
@@ -121,20 +121,20 @@ class States(Mailbox):
         return None if high is not None and high < low else (low, high)
 
     def _may_post(self, number: int, round: int) -> bool:
-        """Whether the board of a neighbour has a state for our `round`, or may have one later."""
+        """Whether a neighbour's board has, or may still get, a state that is usable in `round`."""
         peer = self.roster.peers[number]
         if peer.last is not None:
             return self._slack is not None and peer.last >= round - self._slack
         return peer.takes_part and peer.since < round and (self.is_behind or self._ahead.get(number, -1) <= round)
 
     def _is_usable(self, peer: Peer, round: int) -> bool:
-        """Whether the newest state of a neighbour serves us in `round`."""
+        """Whether a neighbour's latest state is usable in `round`."""
         if peer.clock < 0:
             return False
         return peer.takes_part if self._slack is None else peer.clock >= round - self._slack
 
     def _may_read_on(self, number: int) -> bool:
-        """Whether the neighbour's state of the next round may be read in this one."""
+        """Whether the neighbour's state of the next round may be prefetched."""
         is_read = self.roster.peers[number].clock == self._round
         return is_read and number in self._next and number not in self._early and not self.is_behind
 
@@ -144,11 +144,11 @@ class States(Mailbox):
             return [peer for peer in peers if peer in self._peers]
 
     def has_unmet(self, peers: Collection[int]) -> bool:
-        """Whether a lease of one of the peers has to be looked at before its board."""
+        """Whether any of these peers' leases must be read before its board."""
         return not self._unmet.isdisjoint(peers)
 
     def put(self, peer: int, round: int, found: list[Received] | None) -> None:
-        """Take the messages of a round on the board of a peer; None for a round that was refused."""
+        """Deliver the messages of one round from a peer's board; None for a rejected round."""
         with self.roster.lock:
             if found and found[0].kind == "goodbye":
                 self._note_stop(found[0].fields.get("stop"))
@@ -172,7 +172,7 @@ class States(Mailbox):
             extras = {name: value for received in found for name, value in received.extras.items()}
             self._states[peer] = State(round, incarnation, vectors, extras)
             self._note_stop(extras.get("stop"))
-        # A state that does not fit counts as read: its sender holds nobody up with it.
+        # An invalid state counts as read, so that its sender cannot block this worker.
         self.roster.note(peer, round)
         self._unread.discard(peer)
 
@@ -181,10 +181,10 @@ class States(Mailbox):
             self.roster.stop(int(step))
 
     def note_ahead(self, peer: int, first: int) -> None:
-        """The board of a neighbour begins with round `first`, above all rounds that would serve us."""
+        """Record that a neighbour's board starts at round `first`, beyond the usable range."""
         with self.roster.lock:
             if first > self._round + 1 and self._may_read_on(peer):
-                # Our next round looks again, and judges.
+                # Stop prefetching; the next round reads the board again and decides.
                 self._next -= {peer}
                 return
             self._ahead[peer] = first
@@ -199,21 +199,21 @@ class States(Mailbox):
     # --- called by the reader threads: the leases ---------------------------------------------
 
     def restarted(self, sender: int, incarnation: str) -> None:
-        """It counts again from the round that its lease will name."""
+        """Ignore the peer until its lease gives the round from which it participates."""
         self.roster.join(sender, incarnation)
 
     def note_leases(self, leases: Mapping[int, Lease | None]) -> None:
-        """Take from the peers' leases who posts from which round on, and who asks for our state."""
+        """Read from the peers' leases their first rounds, and their requests for this worker's state."""
         with self.roster.lock:
             self._silent.difference_update(leases)
             for number, lease in leases.items():
-                # A worker that still meets the others begins with us.
+                # A worker that is still in the rendezvous will start together with this one.
                 if lease is None or lease.phase not in ("waiting", "ready"):
                     self._unmet.discard(number)
                 if lease is None:
                     continue
                 peer = self.roster.peers[number]
-                # A worker that is done has states that we may still need.
+                # A finished worker's states may still be needed.
                 if lease.phase in ("training", "leaving"):
                     if peer.incarnation != lease.incarnation or peer.is_joining:
                         self._ahead.pop(number, None)
@@ -226,24 +226,24 @@ class States(Mailbox):
             self.roster.touch()
 
     def note_silent(self, peers: Collection[int]) -> None:
-        """The Redis of these peers does not answer."""
+        """Record that these peers' Redis is not responding."""
         with self.roster.lock:
             self._silent.update(peers)
             self._unmet.difference_update(peers)
             self.roster.touch()
 
     def wake(self) -> None:
-        """Let the reader threads go on that have nothing to look for."""
+        """Wake the idle reader threads."""
         with self.roster.lock:
             self._sought_more.notify_all()
 
     # --- called by the main thread ------------------------------------------------------------
 
     def seek(self, round: int, peers: Collection[int], later: Collection[int] = ()) -> None:
-        """From now on the states of these neighbours for our `round` are looked for.
+        """Start reading the states of these neighbours for `round`.
 
         Args:
-            later: the neighbours of the round after it.
+            later: the neighbours of the following round.
         """
         with self.roster.lock:
             early, self._early = self._early if round == self._round + 1 else {}, {}
@@ -257,7 +257,7 @@ class States(Mailbox):
             self._sought_more.notify_all()
 
     def missing(self) -> list[int]:
-        """The neighbours that hold this round up: each may still post a usable state and has not."""
+        """Return the neighbours that block this round: they have not posted a usable state, but still can."""
         if self._slack is None:
             return []
         found = {
@@ -266,13 +266,13 @@ class States(Mailbox):
             if self._may_post(number, self._round) and not self._is_usable(self.roster.peers[number], self._round)
         }
         if not self._unread.issuperset(found):
-            # A state that came early is too old by now.
+            # A state that was read earlier is now too old.
             self._unread.update(found)
             self._sought_more.notify_all()
         return sorted(found | self._unmet)
 
     def take_states(self) -> dict[int, State]:
-        """The states that serve this round, in worker order. Where none is of a later round, we have caught up."""
+        """Return the usable states of this round, in worker order. Clears `is_behind` if no neighbour is ahead."""
         with self.roster.lock:
             peers = self.roster.peers
             found = {
@@ -291,7 +291,7 @@ class States(Mailbox):
             return [vector for state in replaced for vector in state.vectors.values()]
 
     def requests(self) -> dict[int, str]:
-        """The peers that have asked for our state since the last call, and their incarnations."""
+        """Return the peers that have requested this worker's state since the last call, with their incarnations."""
         with self.roster.lock:
             new = {peer: found for peer, found in self._requests.items() if self._granted.get(peer) != found}
             self._granted |= new

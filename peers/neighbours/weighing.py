@@ -1,4 +1,4 @@
-"""The average of one round on a graph: which of the neighbours' states count, and with which weights. No I/O."""
+"""The average of one round on a graph: which neighbours' states are used, and their weights. No I/O."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from peers.vectors.screen import Screen
 
 
 class Taken(NamedTuple):
-    """The states of a round.
+    """The accepted states of a round.
 
     Attributes:
-        states: those of the neighbours that are used, by worker, ascending.
-        vectors: the vector that each of them stands for, float32 (size,).
-        weights: of each state and of our own, by worker, ascending; their sum is 1.
+        states: the neighbours' states, in worker order.
+        vectors: the vector reconstructed from each state, float32 (size,).
+        weights: the weights of these states and of the own one, in worker order. They sum to 1.
     """
 
     states: dict[int, State]
@@ -31,25 +31,25 @@ class Taken(NamedTuple):
 
 
 class Weighing:
-    """The averages of one worker.
+    """Filters and averages the states for one worker.
 
     Args:
-        worker, graph: our number, and whom each worker reads in each round.
-        screen: decides which states are used.
+        worker, graph: this worker's number, and the communication graph.
+        screen: the update filter.
         rounds_a_step: how many rounds belong to one step.
-        buffers: has the memory for sums.
+        buffers: the buffer pool for sums.
     """
 
     def __init__(self, worker: int, graph: Graph, screen: Screen, rounds_a_step: int, buffers: BufferPool):
         self._me, self._graph, self._screen = worker, graph, screen
         self._rounds_a_step, self._buffers = rounds_a_step, buffers
-        # By neighbour the rounds that it was away, less those since its return.
+        # By neighbour: the rounds for which it was absent, minus the rounds since its return.
         self._away: Counter[int] = Counter()
 
     def weigh(
         self, round: int, states: dict[int, State], own: np.ndarray, read: Callable[[int, State], np.ndarray]
     ) -> tuple[Taken, dict[int, float]]:
-        """The states that count, and their distances from our vector; arguments as of `Neighbours.take`."""
+        """Return the accepted states, and their distances from `own`. See `Neighbours.take` for the arguments."""
         vectors, distances = self._screened(round, states, own, read)
         used = {peer: states[peer] for peer in vectors}
         for peer in self._graph.neighbours(self._me, round):
@@ -59,13 +59,12 @@ class Weighing:
     def _screened(
         self, round: int, states: dict[int, State], own: np.ndarray, read: Callable[[int, State], np.ndarray]
     ) -> tuple[dict[int, np.ndarray], dict[int, float]]:
-        """The vectors that may be used, and their distances from ours: finite, of no banned sender, and not far further
-        than usual.
+        """Return the vectors that pass the update filter, and their distances from `own`.
 
-        A neighbour that was away has trained on without us. For as many rounds as it was away, it may be as many times
-        as far from us, so that the two sides of a network that was cut come together again.
+        A neighbour that was absent has trained on its own. After an absence of n steps it may be n times as far away as
+        the usual limit, so that the two sides of a network partition can merge again.
         """
-        # Every round of a step brings the states closer together, so each is compared with its own kind.
+        # Each round of a step brings the states closer, so distances are compared only at the same position in a step.
         place = round % self._rounds_a_step
         part = Slice(place, place + 1)
         vectors: dict[int, np.ndarray] = {}
@@ -80,20 +79,20 @@ class Weighing:
                 continue
             norm = distances[peer] = distance(vectors[peer], own)
             steps_away = self._away[peer] / self._rounds_a_step
-            # Also where the limit is infinite, or the norm is no number.
+            # The negation keeps the gate on if the product or the norm is NaN.
             is_gated = not (steps_away and norm <= steps_away * self._screen.limit(part, peer))
             terms[is_gated].append(Received("", peer, state.incarnation, state.round, norm=norm))
         usable = {peer for is_gated in terms for peer in self._screen.usable(part, terms[is_gated], is_gated)}
         return {peer: vector for peer, vector in vectors.items() if peer in usable}, distances
 
     def mix(self, taken: Taken, own: np.ndarray, name: str | None = None) -> np.ndarray:
-        """The weighted average of the states of a round, float32 (size,), a new array.
+        """Return the weighted average of a round's states as a new float32 (size,) array.
 
-        The terms are added in worker order, so that workers with equal weights get equal bits.
+        The terms are summed in worker order, so workers with equal weights get bitwise equal results.
 
         Args:
-            own: our own vector.
-            name: of another vector of the states than the one that was taken.
+            own: this worker's vector.
+            name: which vector of the states to average; None for the one that `take` reconstructed.
         """
 
         def vector(worker: int) -> np.ndarray:

@@ -1,10 +1,10 @@
-"""How long the answers of a round are awaited: the time that recent answers took, and some more.
+"""The adaptive deadline for a round's answers, estimated from recent answer times.
 
-The median plus three times the median absolute deviation, between a floor and a ceiling; until there are a few
-answers, the deadline of an earlier leader, or the ceiling. Answers that came too late count as well, so that a
-deadline that was too short for all workers grows.
+The deadline is the median plus three median absolute deviations, clamped between a floor and a ceiling. Until there are
+enough samples, it is the previous leader's deadline or the ceiling. Late answers are sampled too, so a deadline that
+was too short for all workers grows.
 
-Source: the median absolute deviation as a measure of spread, Leys et al. 2013; three of them is its usual cut.
+Source: Leys et al. 2013, for the median absolute deviation and the usual cutoff of three.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ KEPT = 64
 
 
 class Deadline:
-    """The times that answers took. Not thread-safe.
+    """Estimates the deadline from answer times. Not thread-safe.
 
     Args:
         floor_s, ceiling_s: bounds of the deadline.
-        took_s: earlier answers, oldest first (of a checkpoint).
+        took_s: earlier answer times from a checkpoint, oldest first.
     """
 
     def __init__(self, floor_s: float, ceiling_s: float, took_s: Iterable[float] = ()):
@@ -31,11 +31,11 @@ class Deadline:
         self._said_s = ceiling_s
 
     def note(self, took_s: float) -> None:
-        """An answer has come, in time or late."""
+        """Record the time that an answer took, whether it was in time or late."""
         self._took_s.append(max(0.0, took_s))
 
     def suggest(self, seconds: float) -> None:
-        """Note the deadline of another leader; it counts until we have enough answers of our own."""
+        """Use another leader's deadline until there are enough samples."""
         self._said_s = min(self._ceiling_s, max(self._floor_s, seconds))
 
     @property

@@ -1,11 +1,11 @@
-"""The agreement of a mode with rounds: each kind of vector is always whole, of one size and one codec.
+"""The message layout of a mode with rounds: each kind of vector is sent complete, with a fixed size and codec.
 
 | kind        | carries | meaning |
 | ----------- | ------- | ------- |
 | round_start | map     | (from the leader) the task of each worker in this round, and the state with which it begins |
 | round_end   | map     | (from the leader) the state that holds after this round |
 
-and the kinds of `peers.session.mailbox`; a mode hands in its vectors, and the maps that it needs beside these.
+The kinds of `peers.session.mailbox` are allowed as well. A mode adds its vectors and any further maps.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class RoundLayout(WholeVectors):
     """The layout of a mode with rounds; see `peers.wire.layout.WholeVectors`.
 
     Attributes:
-        states: for each vector of a leader's states its number of values and its codec.
+        states: the size and codec of each vector in a leader's states.
     """
 
     states: Mapping[str, tuple[int, Codec]] = field(default_factory=dict)
@@ -36,7 +36,7 @@ class RoundLayout(WholeVectors):
 
     @cached_property
     def on_boards(self) -> WholeVectors:
-        """The layout of the states, which are on boards and in no other stream."""
+        """The layout of the states, which are sent only on boards."""
         return WholeVectors(self.fingerprint, self.states)
 
     def largest_payload_bytes(self) -> int:

@@ -1,14 +1,14 @@
-"""The choice of a leader: the first live worker of a list leads until it is gone. Pure.
+"""Leader selection: the first live worker in a list leads until it is gone. No I/O.
 
-There is no election. The first live worker of the list begins to lead, with term 1. It goes on leading even
-when a worker that stands before it in the list returns. When the leader is gone, the next live worker in the list
-leads, with the next term. Every announcement of a leader carries its term. Two workers may lead at once, if one of
-them was wrongly taken for dead. Then all workers follow the higher term, or at the same term the worker that stands
-first in the list; the other leader follows too as soon as it reads that announcement.
+There is no election. The first live worker in the list starts leading in term 1, and keeps leading even if a worker
+earlier in the list returns. When the leader is gone, the first live worker leads in the next term. Every announcement
+carries its leader's term. Two workers can lead at once if one was wrongly presumed dead. All workers then follow the
+higher term or, on a tie, the worker earlier in the list. The other leader steps down as soon as it reads that
+announcement.
 
-A worker that was started again does not count as live here before it has caught up.
+A restarted worker does not count as live here until it has caught up.
 
-What always holds: a worker's leader changes only when the worker finds the old one gone, or to a higher claim.
+Invariant: a worker changes its leader only if it finds the old one gone, or sees a higher-ranked claim.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ class Leadership:
     """The leader that this worker follows. Not thread-safe.
 
     Args:
-        leaders: the workers that may lead, first come first.
+        leaders: the workers that may lead, in order of priority.
         term: the term of an earlier incarnation.
     """
 
     def __init__(self, leaders: Sequence[int], term: int = 0):
         self.leaders = tuple(leaders)
         self.term = term
-        # The leader in `term`; None before an announcement in that term has come.
+        # The leader in `term`; None until an announcement in that term arrives.
         self._holder: int | None = None
 
     def may_lead(self, worker: int) -> bool:
         return worker in self.leaders
 
     def leader(self, live: Collection[int]) -> int | None:
-        """The leader as far as we know; None when no worker of the list is alive."""
+        """Return the presumed leader; None if no worker in the list is alive."""
         if self._holder in live:
             return self._holder
         return next((worker for worker in self.leaders if worker in live), None)
 
     def note(self, sender: int, term: int) -> bool:
-        """Note an announcement that `sender` made as a leader; returns whether it is to be followed."""
+        """Record an announcement by `sender` as leader, and return whether to follow it."""
         if not self.is_in_force(sender, term):
             return False
         self.term, self._holder = term, sender
@@ -51,13 +51,13 @@ class Leadership:
         return sender in self.leaders and self._rank(sender, term) >= self._rank(self._holder, self.term)
 
     def claim(self, worker: int) -> int:
-        """`worker`, which `leader` has returned, begins to lead; returns its term."""
+        """Make `worker`, which `leader` has returned, the leader, and return its term."""
         if self._holder != worker:
             self.term, self._holder = self.term + 1, worker
         return self.term
 
     def raise_term(self, term: int) -> None:
-        """Continue in this term, unless ours is higher. Announcements of lower terms no longer count."""
+        """Advance to this term if it is higher. Announcements of lower terms are then ignored."""
         self.term = max(self.term, term)
 
     def _rank(self, worker: int | None, term: int) -> tuple[int, int]:

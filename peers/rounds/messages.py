@@ -1,7 +1,7 @@
-"""The messages of a mode with rounds: the newest few of each kind and sender, until the main thread asks for them.
+"""The mailbox of a mode with rounds, which keeps the latest few messages of each kind and sender.
 
-A message of a round that was closed already is late: it is counted, and dropped. How long answers take is measured,
-that of late ones too, so that a deadline that was too short for all workers grows.
+A message for a closed round is counted as late and dropped. Answer times are recorded, including those of late answers,
+so that a deadline that was too short for all workers grows.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from peers.session.roster import Roster
 from peers.types import Received
 
 KEPT = 4
-# Rounds whose beginning is remembered, to measure how late an answer is.
+# How many rounds' start times are remembered, to time late answers.
 REMEMBERED = 16
 
 
@@ -23,11 +23,11 @@ class Messages(Mailbox):
     """See `peers.session.mailbox.Mailbox`.
 
     Args:
-        deadline: takes the times that answers take.
-        now: seconds, monotonic.
+        deadline: receives the answer times.
+        now: a monotonic clock, in seconds.
 
     Attributes:
-        arrivals: how many messages have been kept so far, so that a caller sees whether there are new ones.
+        arrivals: the number of messages kept so far, which lets a caller detect new ones.
     """
 
     def __init__(
@@ -41,11 +41,11 @@ class Messages(Mailbox):
         self._deadline, self._now = deadline, now
         self.arrivals = 0
         self._closed: dict[str, int] = {}
-        # When the answers of a round were asked for, by kind and round.
+        # When the answers were requested, by kind and round.
         self._since: dict[tuple[str, int], float] = {}
 
     def restarted(self, sender: int, incarnation: str) -> None:
-        """Until its hello it neither leads nor can be asked."""
+        """Until its hello arrives, a restarted peer can neither lead nor be in a cohort."""
         self.roster.join(sender, incarnation)
 
     def keep(self, received: Received) -> None:
@@ -58,12 +58,12 @@ class Messages(Mailbox):
         self.arrivals += 1
 
     def since(self, at_s: float, kinds: Iterable[str]) -> list[Received]:
-        """The kept messages of some kinds that came at this time or later, of each sender and kind oldest first."""
+        """Return the kept messages of these kinds that arrived at `at_s` or later, oldest first per sender and kind."""
         found = [received for kind in kinds for kept in self.all_of(kind).values() for received in kept]
         return [received for received in found if received.at_s >= at_s]
 
     def open_round(self, kind: str, round: int) -> None:
-        """From now on answers of this kind and round are awaited: their time counts from here."""
+        """Start accepting and timing the answers of this kind and round."""
         with self.roster.lock:
             self._since[kind, round] = self._now()
             # A leader may repeat a round.
@@ -78,13 +78,13 @@ class Messages(Mailbox):
             self.take(kind, round)
 
     def note_answer(self, kind: str, round: int, at_s: float) -> None:
-        """An answer came at this time."""
+        """Record the arrival time of an answer."""
         with self.roster.lock:
             if (kind, round) in self._since:
                 self._deadline.note(at_s - self._since[kind, round])
 
     def take_newest(self, kind: str, sender: int) -> Received | None:
-        """The newest message of a kind from a sender; it and older ones are then no longer kept."""
+        """Return a sender's latest message of a kind, and discard it along with the older ones."""
         with self.roster.lock:
             kept = self._kept[kind].pop(sender, None)
             return kept[-1] if kept else None

@@ -1,17 +1,17 @@
-"""Rounds: publish, send, gather. The bus as modes with a leader need it; threads stay below this door.
+"""The communication of modes with a leader: publish, send and gather. All threads are internal.
 
-    rounds.session.publish("round_start", t, {...})     one XADD, every worker reads it
-    rounds.session.send(leader, "result", t, vector)    my stream for one peer
-    rounds.gather(Awaited("result", t, cohort, 9), add) until all live ones have answered, or the deadline
-    rounds.post("model", t, {...})                      a state on my board; the newest ones stay there
-    rounds.look_up(announcement, "model", t, ...)       read by those alone who need it
+    rounds.session.publish("round_start", t, {...})     one XADD, which every worker reads
+    rounds.session.send(leader, "result", t, vector)    the direct stream for one peer
+    rounds.gather(Awaited("result", t, cohort, 9), add) until all live senders have answered, or the deadline
+    rounds.post("model", t, {...})                      a state on a board, which retains the latest ones
+    rounds.look_up(announcement, "model", t, ...)       read only by the workers that need it
 
-One thread encodes and publishes, in the order of the calls. The reader threads read and decode messages, which are kept
-until the mode asks for them (`peers.rounds.messages`). The main thread reads states. A worker that will need the next
-state asks for it beforehand, and so gets it as soon as it is posted.
+One thread encodes and publishes, in call order. The reader threads decode messages, which are kept until the mode asks
+for them (`peers.rounds.messages`). The main thread reads states. A worker that will need the next state prefetches it,
+and so gets it as soon as it is posted.
 
-What always holds: a gather ends, at the latest at its deadline; an answer counts in the round that it belongs to, or
-is counted as late; a peer that is gone holds nobody up.
+Invariants: a gather ends by its deadline. An answer counts only in its own round, or is counted as late. A departed
+peer blocks nobody.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ from peers.vectors.buffers import BufferPool
 from peers.vectors.screen import Screen
 from peers.wire.encode import encode_state
 
-# Vectors that may wait in a stream for a slow reader, and small messages beside them.
+# How many vectors, and how many small messages, a stream retains for a slow reader.
 KEPT_VECTORS = 3
 KEPT_FIELDS = 64
-# After this time a look for a state ends, to see whether its sender is still there.
+# How often a read of a state stops to check that its sender is still alive.
 LOOK_S = 0.2
 
 
@@ -51,13 +51,14 @@ class Awaited(NamedTuple):
     """The answers for which a leader waits.
 
     Attributes:
-        senders: the workers that were asked, besides ourselves.
-        timeout_s: from now.
-        incarnations: the incarnation in which each sender was asked, where it is known; a worker that has begun
-            another since will not answer.
-        least, grace_s: so many answers are awaited for so much longer; the wait ends when they cannot come any more.
+        senders: the workers that were asked, excluding this one.
+        timeout_s: the time until the deadline.
+        incarnations: the incarnation in which each sender was asked, if known. A sender that has restarted since will
+            not answer.
+        least, grace_s: the deadline is extended by `grace_s` while there are fewer than `least` answers. The wait ends
+            once that number is out of reach.
         tag: extras or fields that an answer must have.
-        refusal: the kind of the message by which a sender says that it will not answer.
+        refusal: the kind of message with which a sender declines to answer.
     """
 
     kind: str
@@ -72,23 +73,22 @@ class Awaited(NamedTuple):
 
 
 class Rounds:
-    """One worker's part in a mode with rounds.
+    """One worker's side of a mode with rounds.
 
     Args:
-        bus: our door; `claim` and `meet` of the rendezvous come before `start`.
-        layout: the agreement of all workers.
+        bus: this worker's bus. Call the rendezvous's `claim` and `meet` before `start`.
+        layout: the message layout that all workers share.
         leadership: chooses the leader.
-        deadline: of the gathers.
-        options: the limits of waits. With fewer than `min_peers` peers that are there, or have finished, this worker
-            does not lead.
-        log: called with one line for a person.
+        deadline: the deadline estimator for gathers.
+        options: the timeouts. This worker does not lead while fewer than `min_peers` peers are alive or have finished.
+        log: receives each log line.
 
     Attributes:
-        roster: the peers, and the place where the main thread waits.
-        messages: those of the peers.
+        roster: the peers; the main thread waits on it.
+        messages: the peers' messages.
         session: publishes and sends.
-        screen: the update filter, for the answers; it knows of the messages that did not fit.
-        buffers: has the memory of vectors that nobody uses any more.
+        screen: the update filter for the answers; invalid messages are reported to it too.
+        buffers: the buffer pool for vectors.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Rounds:
         log: Callable[[str], None],
     ):
         self._bus, self._layout, self._options, self._log = bus, layout, options, log
-        # Its memory is this worker's own, and begins anew with another leader. A study has few rounds to learn from.
+        # The filter's history is local, so a new leader starts afresh. A study has few rounds, so it gates early.
         self.screen = Screen(
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
@@ -109,17 +109,17 @@ class Rounds:
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.messages = Messages(self.roster, deadline, self.screen.note_refused)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
-        # The newest announcement in force among the first so many messages, the last of which came at that time.
+        # The latest valid announcement among the first `_noted` messages, the last of which arrived at `_noted_s`.
         self._newest: Received | None = None
         self._noted, self._noted_s = 0, 0.0
         self._is_caught_up = True
         round_entries = sum(map(layout.on_boards.entries, layout.states))
         bus.configure(kept_entries(layout), layout.largest_payload_bytes(), round_entries=round_entries)
 
-    # --- beginning and end --------------------------------------------------------------------
+    # --- start and end ------------------------------------------------------------------------
 
     def start(self, start: Start, round: int) -> None:
-        """Follow the peers and say hello. A worker that joins counts as caught up only after `note_caught_up`."""
+        """Follow the peers and publish hello. A joining worker counts as caught up only after `note_caught_up`."""
         self._is_caught_up = start.kind != "join"
         for peer, incarnation in start.incarnations.items():
             self._bus.follow(peer, incarnation)
@@ -128,16 +128,16 @@ class Rounds:
         self.session.read(start.incarnations)
 
     def close(self) -> None:
-        """Stop the threads; the bus is the caller's to close."""
+        """Stop the threads. The caller closes the bus."""
         self.session.close()
 
     def note_caught_up(self, round: int) -> None:
-        """We have caught up: from now on we can lead."""
+        """Announce that this worker has caught up, and so may lead."""
         self._is_caught_up = True
         self.session.hello(round, is_joining=False)
 
     def finish(self, round: int) -> None:
-        """Say goodbye after a round, and wait until all peers have: our models stay readable until then."""
+        """Say goodbye after a round, and wait for all peers' goodbyes so that the posted models stay readable."""
         self.session.finish(round, self.roster.live)
 
     # --- publishing ---------------------------------------------------------------------------
@@ -153,9 +153,10 @@ class Rounds:
         """Post a state.
 
         Args:
-            board, round, kept: as of `peers.bus.door.Bus.post`.
-            vectors: float32 by name, of the layout's states; read by the sender thread, as in `Session.publish`.
-            extras: small numbers that go with them.
+            board, round, kept: as in `peers.bus.door.Bus.post`.
+            vectors: float32 by name, from the layout's states. The sender thread reads them later, as in
+                `Session.publish`.
+            extras: scalars to send with them.
         """
         layout = self._layout.on_boards
         self.session.submit(
@@ -167,7 +168,7 @@ class Rounds:
         self.session.submit(lambda: self._bus.clear(board))
 
     def reuse(self, vectors: Iterable[np.ndarray]) -> None:
-        """Let `buffers` have the memory of these vectors, once everything that was submitted before is published."""
+        """Return these vectors to the buffer pool once everything submitted so far has been published."""
         given = list(vectors)
 
         def give() -> None:
@@ -180,50 +181,49 @@ class Rounds:
             self.session.submit(give)
 
     def expect(self, announced: Received, board: str, round: int) -> None:
-        """Ask for a state before its announcement; `look_up` reads it then.
+        """Prefetch a state before its announcement, for a later `look_up`.
 
-        It comes as soon as it is posted, if that is within a second, and else a way there and back later.
+        A state that is posted within a second arrives immediately; a later one costs an extra round trip.
 
         Args:
             announced: the newest announcement of the worker that will post it.
-            board, round: as of `look_up`.
+            board, round: as in `look_up`.
         """
-        # What fails now fails again in `look_up`.
+        # Any failure recurs in `look_up`, which reports it.
         with contextlib.suppress(BusError):
             self._bus.expect({announced.sender: Sought(announced.incarnation, round, round, board)})
 
     def look_up(
         self, announced: Received, board: str, round: int, names: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
-        """The state that an announcement names: float32 vectors by name, and the small numbers that go with them.
+        """Read the state that an announcement refers to: float32 vectors by name, and their scalars.
 
         A state of the announced round may be posted after the announcement, but before the sender's next one. An older
-        state is there already.
+        state has already been posted.
 
         Args:
             board, round: where the sender posts the state.
-            names: of its vectors.
+            names: the names of its vectors.
 
         Raises:
-            StalledError, BusError, MessageError: the state is not there, cannot be read, or is damaged.
+            StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
         """
         sender, sought = announced.sender, Sought(announced.incarnation, round, round, board)
         patience = self.roster.patience(lambda: f"the state of round {round} of worker {sender}")
         has_failed = False
-        # On the thread that needs it: another one would have to wake twice, where time is short.
+        # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
         with self.roster.waiting:
             while True:
                 self.roster.check()
                 is_last = round < announced.round or self.has_gone_on(announced)
                 try:
-                    # Between two looks a slow transfer gets its line in the log, and may have taken too long.
+                    # Short reads let the timer log a slow transfer, or time it out.
                     found = self._bus.look({sender: sought}, 0.0 if is_last else LOOK_S, reads_on=is_last)
                     posted = found.get(sender)
                     if posted is not None and posted.entries is not None:
                         return read_state(self._layout.on_boards, posted, names, self.buffers)
                 except (BusError, MessageError) as error:
-                    # Read once more: what has changed on its way, and over a new connection, because the old one may
-                    # have ended long ago.
+                    # Retry once: the data may have been corrupted in transit, or the connection may be stale.
                     if has_failed or isinstance(error, MessageError) and not error.is_damage:
                         raise
                     has_failed = True
@@ -243,13 +243,13 @@ class Rounds:
     # --- gathering ----------------------------------------------------------------------------
 
     def gather(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
-        """Wait until all senders that still live have answered, the deadline has come, or another worker leads.
+        """Wait until all live senders have answered, the deadline passes, or another worker leads.
 
-        The first answer of a sender counts. An answer of another term than ours does not. A round may have several
-        gathers; `close_round` comes after the last.
+        Only a sender's first answer counts, and only if it is of the current term. A round may have several gathers;
+        call `close_round` after the last.
 
         Args:
-            add: called with each answer, while the others are still on their way.
+            add: called with each answer as it arrives.
 
         Returns:
             The answers by sender.
@@ -275,7 +275,7 @@ class Rounds:
         return kept
 
     def close_round(self, kind: str, round: int, answers: Iterable[Received]) -> None:
-        """Further answers are late; the deadline learns how long these have taken."""
+        """Treat further answers as late, and record the times of these answers for the deadline."""
         self.messages.close_round(kind, round)
         for received in answers:
             self.messages.note_answer(kind, round, received.at_s)
@@ -285,7 +285,7 @@ class Rounds:
         if received is None:
             return None
         said = received.extras | received.fields
-        # A leader that was started again finds answers to its former incarnation, perhaps of the same round.
+        # A restarted leader may find answers to its previous incarnation, even for the same round.
         is_ours = said.get("term", term) == term and all(said.get(name) == value for name, value in tag.items())
         return received if is_ours else None
 
@@ -295,8 +295,9 @@ class Rounds:
         return [received for received in found if received is not None]
 
     def _missing(self, awaited: Awaited, kept: Collection[int]) -> list[int]:
-        """The senders whose answer may still come."""
-        # A peer that said goodbye after this round has answered, but its answer may still be on another stream.
+        """Return the senders whose answer may still arrive."""
+        # A peer that said goodbye after this round has answered, but the answer may still be unread on its direct
+        # stream.
         live, now = self.roster.reached(awaited.round), self.roster.incarnations()
         return [
             sender
@@ -314,19 +315,19 @@ class Rounds:
     # --- leadership ---------------------------------------------------------------------------
 
     def leader(self) -> int | None:
-        """The leader now, by the announcements that have come."""
+        """Return the current leader, according to the announcements received."""
         self._note_claims()
         may_lead = self._is_caught_up and len(self.roster.reached(0)) >= self._options.min_peers
         return self.leadership.leader({*self.roster.members(), *([self._bus.worker] if may_lead else [])})
 
     def newest(self) -> tuple[int, Received] | None:
-        """The newest announcement in force, and its sender; None where there is none."""
+        """Return the sender of the latest valid announcement and the announcement itself, or None."""
         self._note_claims()
         newest = self._newest
         return (newest.sender, newest) if newest and self.is_in_force(newest.sender, newest) else None
 
     def _note_claims(self) -> None:
-        """Note the claims of the announcements that have come since the last call: a wait asks several times."""
+        """Process the leadership claims that are new since the last call; a wait calls this repeatedly."""
         if self.messages.arrivals == self._noted:
             return
         self._noted = self.messages.arrivals
@@ -339,16 +340,16 @@ class Rounds:
                 self._newest = received
 
     def is_in_force(self, sender: int, received: Received) -> bool:
-        """Whether an announcement is one of the leader that we follow, or of one with a better claim."""
+        """Whether an announcement is from the current leader, or from one with a better claim."""
         return self.leadership.is_in_force(sender, term_of(received))
 
     def stats(self) -> dict[str, Any]:
-        """Since the start: bytes, seconds, unused messages; now: the number of live peers."""
+        """Return the cumulative bytes, seconds and unused messages, and the current number of live peers."""
         return self.session.stats(self.screen) | {"staleness_mean": 0.0, "staleness_max": 0}
 
 
 def _place(announcement: Received) -> tuple[int, bool]:
-    """The place of an announcement among those of one leader: a round ends after it has begun."""
+    """The sort key for one leader's announcements: by round, with the end after the start."""
     return announcement.round, announcement.kind == "round_end"
 
 
@@ -358,6 +359,6 @@ def kept_entries(layout: RoundLayout) -> int:
 
 
 def term_of(received: Received) -> int:
-    """The term of an announcement; -1, which no leader has, where the message has none."""
+    """Return an announcement's term, or -1, which no leader has, if it is missing or invalid."""
     term = received.fields.get("term")
     return term if isinstance(term, int) and 0 <= term < 2**48 else -1

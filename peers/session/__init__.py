@@ -1,1 +1,1 @@
-"""Sessions with peers: reading and sending threads, leases, meeting, waiting, state transfer."""
+"""Sessions with peers: reader and sender threads, leases, rendezvous, waiting and state transfer."""

@@ -1,9 +1,9 @@
-"""The entries of the peers to whole messages, stream by stream.
+"""Assembles the peers' entries into messages, stream by stream.
 
-An entry that does not fit is an offence of its sender, but for two cases: the entry changed on its way, or it belongs
-to a message whose beginning was damaged or lost on the way to us (torn: the stream was trimmed, or we follow it late).
+An invalid entry counts as a violation by its sender, with two exceptions: it was corrupted in transit, or the start of
+its message was corrupted or lost (torn: the stream was trimmed, or followed late).
 
-What always holds: each message that came whole and fits is returned once, in the order of its sender.
+Invariant: each complete, valid message is returned once, in its sender's order.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _Stream:
 
     Attributes:
         is_torn: whether the beginning of its next message may be missing.
-        is_damaged: whether an entry of its next message changed on its way.
+        is_damaged: whether an entry of its next message was corrupted in transit.
     """
 
     incarnation: str
@@ -35,7 +35,7 @@ class _Stream:
 
 
 class Decoder:
-    """Puts the entries of all peers together. Several threads may call it, each for other senders.
+    """Assembles the entries of all peers. Threads may call it concurrently for different senders.
 
     Args:
         layout: the layout that every message must fit.
@@ -47,10 +47,10 @@ class Decoder:
         self._streams: dict[tuple[int, bool], _Stream] = {}
 
     def feed(self, entry: Entry) -> Received | None:
-        """Take one entry; returns the message that the entry completes, else None.
+        """Add an entry, and return the message if this entry completes it.
 
         Raises:
-            MessageError: the entry does not fit. After `is_damage` the same entry may come once more.
+            MessageError: the entry is invalid. If `is_damage` is set, the same entry may be fed again.
         """
         with TURNS:
             return self._feed(entry)
@@ -72,6 +72,6 @@ class Decoder:
         if received is not None:
             stream.is_torn = stream.is_damaged = False
             if received.kind in self._layout.carried.measured:
-                # The rules need the norm, and the main thread has other work.
+                # Compute the norm for the update filter here, to keep it off the main thread.
                 received.norm = norm(received.values)
         return received

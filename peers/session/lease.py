@@ -1,8 +1,8 @@
-"""Our own lease: claim our number with it, renew it, and show our progress in it.
+"""This worker's lease, which reserves its number and publishes its progress.
 
-A lease names the incarnation that holds a worker's number, so the peers follow that one and no other. A heartbeat
-thread renews it. While our Redis is away the heartbeat tries more often. When our Redis has been away for longer than
-the lease lasts, the others have gone on without us, and this incarnation ends.
+A lease names the incarnation that holds a worker's number, and the peers follow only that one. A heartbeat thread
+renews it, and retries more often while the worker's Redis is unreachable. If that lasts longer than the lease, the
+others have continued without this worker, and the incarnation ends.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from peers.session.processes import is_dead, is_same_host, process_birth, this_h
 from peers.types import MAX_WORKERS, Lease
 
 CLAIM_POLL_S = 0.2
-# The time in `heard` of a worker that ends.
+# The value in `heard` for a worker that is exiting.
 ENDED = 1 << 61
 
 
@@ -30,12 +30,12 @@ class LeaseKeeper:
     """Claims, renews and releases the lease of one worker.
 
     Args:
-        bus: our door.
+        bus: this worker's bus.
         lease_s: how long the lease lasts without renewal.
-        log: called with one line for a person.
+        log: receives each log line.
         on_failure: called from the heartbeat thread when the lease is lost.
-        workers: the number of workers; what others have heard of later ones is left out.
-        now: seconds, monotonic.
+        workers: the number of workers; heartbeats relayed for higher numbers are ignored.
+        now: a monotonic clock, in seconds.
 
     Attributes:
         replaced: the lease of a dead predecessor, once `claim` has replaced it.
@@ -54,8 +54,8 @@ class LeaseKeeper:
         self._now = now
         self._bus, self._lease_s, self._log, self._on_failure = bus, lease_s, log, on_failure
         self._lock = threading.Lock()
-        # Held while a lease is written, so that no older one comes after it. A change that is not urgent needs no more
-        # than the lock above.
+        # Held while a lease is written, so that an older one cannot overwrite it. A non-urgent change needs only
+        # `_lock`.
         self._writing = threading.Lock()
         self._lease = Lease(
             worker=bus.worker,
@@ -73,11 +73,11 @@ class LeaseKeeper:
         self._heart = threading.Thread(target=self._beat, name="degan-heartbeat", daemon=True)
 
     def claim(self, hello: bytes, common: Sequence[int] = ()) -> None:
-        """Take the number, and renew its lease from now on.
+        """Acquire the lease, and start the heartbeat.
 
         Args:
-            hello: our peer info and settings for the peers, readable for as long as the lease.
-            common: the steps from which we could begin.
+            hello: this worker's settings and peer info, readable for as long as the lease.
+            common: the steps from which this worker could start.
 
         Raises:
             DuplicateError: the number is in use.
@@ -89,13 +89,13 @@ class LeaseKeeper:
         while True:
             try:
                 self._lease = self._renewed()
-                # Our incarnation fences the number: the peers follow the incarnation in the lease, and no other.
+                # The incarnation is a fencing token: the peers follow only the one in the lease.
                 may_replace = (lambda old: True) if self._bus.may_take_over else is_dead
                 self.replaced = self._bus.claim(self._lease, self._lease_s, may_replace)
                 self._renewed_at = self._now()
                 break
             except DuplicateError as error:
-                # On this host the process is known to live. On another host it may have died a moment ago.
+                # A process on this host is known to be alive. One on another host may have just died.
                 if is_same_host(error.host, self._lease.host) or self._now() >= deadline:
                     raise
                 if not has_logged:
@@ -115,8 +115,10 @@ class LeaseKeeper:
         return self._failure is None and self._now() - self._renewed_at < self._lease_s
 
     def hear(self, leases: Iterable[Lease]) -> frozenset[int]:
-        """Take over what others have heard; returns the workers of which anything is known. It is shown with the next
-        renewal, and at once if it names another worker."""
+        """Merge the heartbeats that these leases relay, and return the workers that have any.
+
+        The result is published with the next renewal, or immediately if it includes a new worker.
+        """
         with self._lock:
             heard = list(self._lease.heard)
             for lease in leases:
@@ -132,29 +134,29 @@ class LeaseKeeper:
 
     @property
     def heard(self) -> list[int]:
-        """For each worker the time of its newest renewal that is known here; see `Lease`."""
+        """The latest known renewal time of each worker; see `Lease`."""
         return self._lease.heard
 
     def is_of_this_host(self, lease: Lease) -> bool:
-        """Whether another lease was written on our host."""
+        """Whether another lease was written on this host."""
         return is_same_host(lease.host, self._lease.host)
 
     # --- the fields of the lease --------------------------------------------------------------
 
     def progress(self, step: int) -> None:
-        """Show our newest finished step."""
+        """Publish the latest finished step."""
         self.show(is_urgent=False, step=step, phase="training")
 
     def joined(self, step: int) -> None:
-        """Show that we have taken a state, and train on the helper's line from this step."""
+        """Publish that this worker has adopted a helper's state, and trains from this step."""
         self.show(phase="training", step=step, since=step)
 
     def follow_term(self, term: int) -> None:
-        """Show the term of the leader that we follow."""
+        """Publish the term of the current leader."""
         self.show(is_urgent=False, term=term)
 
     def leaving(self) -> None:
-        """Show that we are ending, before the goodbye, so that no worker asks us for a state."""
+        """Publish that this worker is exiting. Call it before the goodbye, so that no peer requests its state."""
         self.show(phase="leaving")
 
     def show(self, is_urgent: bool = True, **changes: Any) -> None:
@@ -168,7 +170,7 @@ class LeaseKeeper:
             self._renew()
 
     def close(self) -> None:
-        """Stop the heartbeat and give the lease back; no thread writes it any more."""
+        """Stop the heartbeat and release the lease. No thread writes it afterwards."""
         self._closing.set()
         if self._heart.is_alive():
             self._heart.join(5.0)
@@ -189,7 +191,7 @@ class LeaseKeeper:
                 if state == "taken" and self._claim_again(lease):
                     state = "held"
             if state == "restored":
-                # Our Redis lost its keys and the others have not dropped us yet.
+                # Redis lost its keys, but the others have not dropped this worker yet.
                 self._bus.put_state({"hello": self._hello})
         except BusError as error:
             self._outage.fails(f"{error}; trying again")
@@ -208,7 +210,7 @@ class LeaseKeeper:
             self._fail(LeaseExpiredError(f"worker {worker} was away for longer than its lease of {self._lease_s:g} s"))
 
     def _claim_again(self, lease: Lease) -> bool:
-        """Take the number back from the replaced worker, whose last renewal may have crossed our claim."""
+        """Reclaim the number from the replaced worker, whose last renewal may have raced with the claim."""
         replaced = self.replaced
         if replaced is None or not self._bus.may_take_over:
             return False
@@ -219,7 +221,7 @@ class LeaseKeeper:
         return True
 
     def _renewed(self) -> Lease:
-        """The lease with the next beat, and our own time."""
+        """Return the lease with an incremented beat and the current time."""
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
         heard[me] = ENDED if self._lease.phase == "leaving" else int(time.time())
@@ -231,11 +233,11 @@ class LeaseKeeper:
         self._on_failure(error)
 
     def _beat(self) -> None:
-        # More often while our Redis is away, because the others cannot see us until it has our lease again.
+        # Retry more often during an outage: the others cannot see this worker until its lease is rewritten.
         while not self._closing.wait(min(1.0 if self._outage.is_on else 5.0, heartbeat_s(self._lease_s))):
             self._renew()
 
 
 def heartbeat_s(lease_s: float) -> float:
-    """How often a lease of that length is renewed."""
+    """Return the renewal interval for a lease of this duration."""
     return min(lease_s / 4, 5.0)

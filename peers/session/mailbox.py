@@ -1,13 +1,13 @@
-"""The whole messages of the peers, from the threads that read to the main thread, which uses them.
+"""Passes the peers' complete messages from the reader threads to the main thread.
 
-A message and its effect on the roster come together, under one lock: where a clock has moved, the message is there.
+One lock covers a message and its effect on the roster, so if a peer's clock has advanced, its message is available.
 
 | kind    | carries | meaning |
 | ------- | ------- | ------- |
-| hello   | map     | the sender is here: it begins after this round, asks to join, or replays |
+| hello   | map     | the sender starts after this round, asks to join, or is replaying |
 | goodbye | map     | this was the sender's last round |
 
-A pattern overrides `accept` for the kinds that are its own; all others are kept until they are taken.
+A pattern overrides `accept` for its own kinds. All other messages are kept until they are taken.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ SESSION_MAPS = frozenset({"hello", "goodbye"})
 
 
 class Mailbox:
-    """The messages of one worker.
+    """The messages that one worker has received.
 
     Args:
-        roster: is told about the peers.
-        refused: called with sender and incarnation for an entry that its sender should not have sent.
-        most: how many messages of a kind and a sender are kept, the newest ones; None for all.
+        roster: updated from the messages.
+        refused: called with the sender and incarnation of each invalid entry that is the sender's fault.
+        most: how many of the latest messages are kept per kind and sender; None for all.
     """
 
     def __init__(self, roster: Roster, refused: Callable[[int, str], None], most: int | None = None):
@@ -37,10 +37,10 @@ class Mailbox:
         self._kept: defaultdict[str, dict[int, deque[Received]]] = defaultdict(dict)
         self._counts: Counter[str] = Counter()
 
-    # --- called by the threads that read ------------------------------------------------------
+    # --- called by the reader threads ---------------------------------------------------------
 
     def feed(self, received: Received) -> None:
-        """Take a message; never raises for what a peer can send."""
+        """Deliver a message. Never raises for anything that a peer can send."""
         with self.roster.lock:
             try:
                 self.accept(received)
@@ -50,7 +50,7 @@ class Mailbox:
             self.roster.touch()
 
     def accept(self, received: Received) -> None:
-        """Take a message; the lock is held. The errors that `feed` catches mean that its content is wrong."""
+        """Handle a message, with the lock held. For invalid content, raise one of the errors that `feed` catches."""
         sender, incarnation, fields = received.sender, received.incarnation, received.fields
         if received.kind == "goodbye":
             self.roster.leave(sender, received.round)
@@ -59,7 +59,7 @@ class Mailbox:
         elif fields["is_joining"]:
             self.roster.join(sender, incarnation)
         elif fields["is_replaying"]:
-            # It publishes once more what it has lost, and is awaited as before.
+            # The peer republishes its lost rounds, and remains a member.
             self.roster.peers[sender].incarnation = incarnation
         else:
             self.roster.admit(sender, received.round, incarnation)
@@ -69,13 +69,13 @@ class Mailbox:
         self._kept[received.kind].setdefault(received.sender, deque(maxlen=self._most)).append(received)
 
     def refuse(self, sender: int, incarnation: str, error: MessageError) -> None:
-        """An entry did not fit."""
+        """Record an invalid entry."""
         self.count(error.reason)
         if error.is_offence:
             self.refused(sender, incarnation)
 
     def restarted(self, sender: int, incarnation: str) -> None:
-        """A peer that was here has a lease of a new incarnation; its hello will tell how it goes on."""
+        """Called when a known peer has a lease with a new incarnation. Its hello will say how it continues."""
 
     def count(self, reason: str, how_many: int = 1) -> None:
         """Count messages that are not used, by reason."""

@@ -1,28 +1,27 @@
-"""How workers find each other: each reads the leases, checks that all train the same, and decides how it begins.
+"""The rendezvous: each worker reads the leases, checks that all run the same experiment, and decides how to start.
 
 There is no coordinator and no barrier at worker 0. Each worker claims its number with a lease (`peers.session.lease`),
-publishes what it trains, and looks at the leases of the workers that it follows, which need not be all. There are three
+publishes its experiment, and polls the leases of the workers that it follows, which need not be all. There are three
 cases:
 
-* every worker is here and waiting: they start together at the newest checkpoint that all of them have (or at the
-  beginning);
-* we replaced the unexpired lease of a worker in training, so no peer has dropped it, our checkpoint is of
-  its line, and every entry that the peers published since can still be read: we replay from the checkpoint;
-* the others are already training: we join, with the state of the most advanced of them.
+* Together: all workers are waiting. They start from the latest checkpoint that all have, or from step 0.
+* Replay: this worker replaced the unexpired lease of a training worker, so no peer has dropped it. Its checkpoint is
+  from that training history, and every entry that the peers published since is still readable. It replays from the
+  checkpoint.
+* Join: the others are already training. This worker adopts the state of the most advanced one.
 
-The news of who is here travels from lease to lease. Each worker acknowledges in its lease the incarnations that it has
-seen. From a peer that has acknowledged ours, we take over which workers it has heard of, and keep of our checkpoints
-those that it has in common with them. A worker begins when its peers have acknowledged it and it has heard of all
-workers. So a start takes as many looks as the graph is wide, and no connection beyond the followed peers.
+Membership spreads from lease to lease. Each worker acknowledges in its lease the incarnations that it has seen. From a
+peer that has acknowledged it, a worker merges the set of known workers, and intersects the checkpoints. It starts once
+its peers have acknowledged it and it knows of all workers. A start therefore takes as many polls as the graph's
+diameter, and needs no connections beyond the followed peers.
 
-With `begin_with` some workers may be absent. Then the first of those that are here decides with whom the run begins,
-and at which step: the newest one that any of them has. The others follow it, or join where they lack that step. So do
-the workers that come later. Where not all follow each other, each worker decides that for itself. A worker that
-trains something else is left out. It ends only when it is known to be the wrong one (`_check_misfits`); until then both
-sides wait for more workers.
+With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
+starts, and at which step. The others follow it, or join if they lack that step, as do workers that arrive later. If not
+all workers follow each other, each one decides for itself. A worker with a different experiment is left out. It exits
+only when it is known to be the wrong one (`_check_misfits`); until then both sides wait for more workers.
 
-The leases of a dead run last for a while. A lease of this host counts as dead when its process is gone; a lease of
-another host counts as training only when it has been renewed since we first saw it.
+A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
+another host counts as training only if it has been renewed since it was first seen.
 """
 
 from __future__ import annotations
@@ -46,11 +45,11 @@ from peers.wire.fields import decode_fields
 from peers.wording import term
 
 POLL_S = 0.05
-# Before we end with an error, the peers need a moment to see our lease, so that they too can name the cause.
+# Before exiting with an error, give the peers time to read this worker's lease, so that they can report the cause too.
 SEEN_S = 2.0
-# For so long after its beginning a worker that ends waits for peers that have not begun.
+# A worker that finishes within this time of starting waits for the peers that have not started yet.
 STAY_S = 10.0
-# The longest time between two lines of a worker that waits for as long as it takes.
+# The longest interval between log lines during an indefinite wait.
 MOST_PAUSE_S = 600.0
 
 
@@ -60,10 +59,10 @@ class Start:
 
     Attributes:
         kind: together, replay or join.
-        step: the step of the checkpoint to load; 0 for the beginning. Without meaning for a join.
-        incarnations: the incarnation of each peer that is there.
+        step: the step of the checkpoint to load; 0 for a fresh start. Unused for a join.
+        incarnations: the incarnation of each peer that is present.
         helper: the peer to ask for a state, for a join.
-        furthest, term: the newest step, and term, of the peers that train, for a join.
+        furthest, term: for a join, the highest step and term among the training peers.
         peer_infos: the info that each peer gives about itself.
     """
 
@@ -77,7 +76,7 @@ class Start:
 
 
 class Misfit(NamedTuple):
-    """A peer that trains something else: its incarnation, its values that differ from ours, and a line about them."""
+    """A peer with a different experiment: its incarnation, the values that differ, and a message about them."""
 
     incarnation: str
     values: dict[str, Any]
@@ -88,23 +87,23 @@ class Rendezvous:
     """Brings the workers together.
 
     Args:
-        bus: our door.
+        bus: this worker's bus.
         agreed: the settings and versions that must be the same everywhere; plain values by path.
-        options: how long a lease lasts, and how long absent peers are awaited.
-        log: called with one line for a person.
-        on_failure: called from the heartbeat thread when our lease is lost.
-        peer_info: our info for the peers; plain values.
+        options: the lease duration and the startup timeout.
+        log: receives each log line.
+        on_failure: called from the heartbeat thread if the lease is lost.
+        peer_info: plain values to publish for the peers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
-        places: where each worker's node is, for the log.
-        workers: the number of workers; None where the followed peers are all the others.
+        places: the address of each worker's node, for the log.
+        workers: the number of workers; None if this worker follows all others.
         peers: the peers to meet; None for all peers of the bus.
-        watch: called at each look; returns the workers that have finished, without which the run must not begin again,
-            or raises to end the wait.
+        watch: called at each poll. It returns the workers that have finished, without which the run must not start
+            again, or raises to end the wait.
         changed: in a study, the keys of `agreed` in which this worker departs from the study's settings; else None.
         absent: returns the workers that are known not to come. With `begin_with` they are not awaited.
 
     Attributes:
-        lease: our own lease.
+        lease: this worker's lease.
     """
 
     def __init__(
@@ -136,23 +135,23 @@ class Rendezvous:
         self._sees_all = workers is None
         self._log = log
         self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._everybody))
-        # Per peer its incarnation and the beat of its lease, as we first saw them.
+        # By peer: the incarnation and beat of its lease when first seen.
         self._beats: dict[int, tuple[str, int]] = {}
         self._last_signs: list[str] = []
         self._saw_end = False
         # The peers with which this worker has begun, and when.
         self._begun_with: dict[int, str] = {}
         self._begun_s = -math.inf
-        # The workers that are here, as far as we have heard.
+        # The workers known to be present.
         self._heard: frozenset[int] = frozenset()
 
     @property
     def heard(self) -> frozenset[int]:
-        """The workers that are here, those beyond our peers included."""
+        """The workers known to be present, including those that are not direct peers."""
         return self._heard
 
     def claim(self, checkpoints: list[int]) -> None:
-        """Take our number, and publish what we train and which checkpoints we have.
+        """Claim this worker's number, and publish its experiment and checkpoints.
 
         Raises:
             DuplicateError: the number is in use.
@@ -161,7 +160,7 @@ class Rendezvous:
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
 
     def stay_until_begun(self) -> None:
-        """Before `close`: wait until the peers have begun too. They need our lease for that, however short our run."""
+        """Wait until the peers have started too, which needs this worker's lease. Call it before `close`."""
         peers, self._begun_with = self._begun_with, {}
         while peers and time.monotonic() < self._begun_s + STAY_S:
             if not any(
@@ -172,21 +171,20 @@ class Rendezvous:
             time.sleep(POLL_S)
 
     def close(self) -> None:
-        """Stop the heartbeat and give the lease back."""
+        """Stop the heartbeat and release the lease."""
         self.lease.close()
 
     def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]]) -> Start:
-        """Wait for the peers, check that they train the same, and decide how to begin.
+        """Wait for the peers, check that they run the same experiment, and decide how to start.
 
         Args:
-            checkpoints: steps of the checkpoints that we could resume from, newest last.
-            followed: from the newest of them, per peer the incarnation and the number of the last entry
-                that was applied.
+            checkpoints: the steps of the resumable checkpoints, ascending.
+            followed: from the latest checkpoint, each peer's incarnation and last applied sequence number.
 
         Raises:
-            DisagreementError: a peer trains something else; the message names the key.
-            AbsentError: a peer did not come in time.
-            BusError, LeaseExpiredError: another incarnation has taken our number, or our Redis has lost our lease.
+            DisagreementError: a peer runs a different experiment; the message names the key.
+            AbsentError: a peer did not start in time.
+            BusError, LeaseExpiredError: another incarnation has taken this number, or Redis has lost the lease.
         """
         deadline = time.monotonic() + self._timeout_s
         agreeing: dict[int, tuple[str, list[int]]] = {}
@@ -200,10 +198,11 @@ class Rendezvous:
             self._check_ended(leases)
             found = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
             if found.items() - incarnations.items():
-                # The signs may be of a worker that has been started anew. One that only went leaves its own.
+                # The hints may be about a worker that has just restarted. Those about a worker that only left stay
+                # valid.
                 self._last_signs = []
             if found != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
-                # A peer came or went, or a dead run's lease is about to end: the wait begins anew.
+                # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
                 deadline, incarnations = time.monotonic() + self._timeout_s, found
             for peer, lease in leases.items():
                 known = agreeing.get(peer) or self._misfits.get(peer) or ("",)
@@ -240,7 +239,7 @@ class Rendezvous:
         return self._begin_with is not None and bool(absent) and self._everybody <= self._heard | absent
 
     def _until(self, left_s: float) -> str:
-        """For how long the others are awaited, for a person."""
+        """Describe how long the wait will last, for the log."""
         passed = f"{min(self._timeout_s, self._timeout_s - left_s):.0f} s of {self._timeout_s:g} ({term('timeout_s')})"
         here = max(1, len(self._heard))
         if away := sorted(set(self._finished) - self._heard):
@@ -260,13 +259,13 @@ class Rendezvous:
         return f" for worker {_names(unheard)}, which no peer has seen" if unheard else ""
 
     def _unheard(self) -> list[int]:
-        """The workers beyond our peers of which nobody has told us."""
+        """Return the workers that are not direct peers, and that no peer has reported."""
         return sorted(self._everybody - self._heard - set(self._peers))
 
     def _join(
         self, checkpoints: list[int], followed: dict[int, tuple[str, int]], there: dict[int, Lease]
     ) -> Start | None:
-        """Our `Start` in a run that is going on, which we then show in our lease; None where no run is."""
+        """If the others are training, decide between replay and join, and publish that in the lease; else None."""
         me, mine = self._bus.worker, self._bus.incarnation
         strangers = {
             peer: lease
@@ -295,11 +294,11 @@ class Rendezvous:
         agreeing: dict[int, tuple[str, list[int]]],
         is_late: bool,
     ) -> Start | None:
-        """Our `Start` with the others, which we then show in our lease; None while not all have heard of each other.
+        """Start together with the others, and publish that in the lease; None until all know of each other.
 
         Args:
-            agreeing: the incarnation and the checkpoints of each peer that trains the same.
-            is_late: whether `timeout_s` has passed since another worker came.
+            agreeing: the incarnation and checkpoints of each peer that runs the same experiment.
+            is_late: whether `timeout_s` has passed since the last worker arrived.
 
         Raises:
             DisagreementError: there is no step from which all workers could begin.
@@ -330,7 +329,7 @@ class Rendezvous:
         own = max(checkpoints, default=0)
         steps = {peer: max(agreeing[peer][1], default=0) for peer in there}
         if own < max(steps.values(), default=0):
-            # A peer begins with a newer step, and we join it.
+            # A peer starts from a later step, so this worker will join it.
             return None
         return self._together(own, {peer: seen[peer] for peer in there if steps[peer] == own})
 
@@ -342,7 +341,7 @@ class Rendezvous:
     def _follow_first(
         self, leases: dict[int, Lease | None], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """Begin with the workers, and at the step, that another worker has chosen; None while none has."""
+        """Start with the workers and the step that another worker has chosen; None until one has."""
         begun = [lease for lease in aware.values() if lease.phase == "training"]
         if not begun:
             return None
@@ -353,13 +352,13 @@ class Rendezvous:
             for peer, incarnation in chosen.items()
             if (lease := leases.get(peer)) is not None and lease.incarnation == incarnation
         }
-        # The hello of a worker may come a moment after its lease.
+        # A worker's hello may appear slightly after its lease.
         return self._together(first.since, here) if here.keys() <= agreeing.keys() else None
 
     def _decide(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """As the first worker: begin at the newest step, with those that have it; None where another is the first."""
+        """Start from the latest step with the workers that have it, if this is the first of them; else None."""
         steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
         steps[self._bus.worker] = max(checkpoints, default=0)
         newest = max(steps.values())
@@ -397,7 +396,7 @@ class Rendezvous:
         )
 
     def _unaware(self, leases: dict[int, Lease | None]) -> list[int]:
-        """The peers that have not seen us, although all are here: they look for a worker in another place."""
+        """Return the peers that are still waiting although all are present: they expect a worker at another address."""
         if any(lease is None for lease in leases.values()):
             return []
         me, mine = self._bus.worker, self._bus.incarnation
@@ -408,7 +407,7 @@ class Rendezvous:
         ]
 
     def _signs(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
-        """Signs that the `peers` of the hosts differ, a line each."""
+        """Return log lines with evidence that the hosts' lists of nodes differ."""
         unaware = self._unaware(leases)
         if unaware:
             who = (
@@ -417,15 +416,15 @@ class Rendezvous:
             signs = [f"{who}, in another place than the one in this worker's {term('urls')}"]
         else:
             signs = self._bus.sightings(missing)
-        # The other one gives up at about the same time, and then leaves no sign.
+        # Remember the hints: the other worker times out at about the same time, and its traces disappear.
         self._last_signs = signs or self._last_signs
         return self._last_signs
 
     def furthest(self, start: Start) -> tuple[int, int]:
-        """The newest step and term of the peers that we join, once each has renewed its lease.
+        """Return the highest step and term of the peers being joined, once each has renewed its lease.
 
         Raises:
-            PeersError: our own lease is lost.
+            PeersError: this worker's lease is lost.
         """
         deadline = time.monotonic() + 2 * heartbeat_s(self._lease_s)
         before = {peer: lease.beat for peer, lease in self._leases().items() if lease is not None}
@@ -448,7 +447,7 @@ class Rendezvous:
                 continue
             try:
                 found = self._bus.leases(server, peers)
-                # A dead run's lease lasts for a while; no worker stands behind it.
+                # A dead run's lease remains for a while after its worker has exited.
                 leases.update(
                     {p: None if lease is not None and is_dead(lease) else lease for p, lease in found.items()}
                 )
@@ -457,7 +456,7 @@ class Rendezvous:
         return leases
 
     def _check_ended(self, leases: Mapping[int, Lease | None]) -> None:
-        """Raise LeaseExpiredError once the last workers of an ending run are gone: they may have left its result."""
+        """Raise LeaseExpiredError once the last workers of a finishing run are gone: they may have left a result."""
         phases = {lease.phase for lease in leases.values() if lease is not None}
         self._saw_end = self._saw_end or "leaving" in phases
         if self._begin_with is not None and self._saw_end and phases <= {"waiting", "ready"}:
@@ -465,11 +464,11 @@ class Rendezvous:
 
     @property
     def _is_tolerant(self) -> bool:
-        """Whether a peer that differs may be the wrong one, and so does not end this worker."""
+        """Whether a mismatch may be the peer's fault, and so is not immediately fatal for this worker."""
         return self._begin_with is not None or self._changed is not None
 
     def _check_strangers(self, alike: int, is_late: bool) -> None:
-        """Raise DisagreementError for another run key; a tolerant worker only if more workers have that than ours."""
+        """Raise DisagreementError for a different run key; a tolerant worker does so only if it is outnumbered."""
         strangers = self._bus.strangers()
         is_final = is_late and self._begin_with is None
         if self._is_tolerant and not is_final and len(strangers) <= alike:
@@ -483,7 +482,7 @@ class Rendezvous:
             )
 
     def _check(self, peer: int, lease: Lease) -> list[int] | None:
-        """The checkpoints of a peer that trains the same as we do; None if the peer has not published them yet."""
+        """Return the checkpoints of a peer with the same experiment; None if it differs or has not published yet."""
         try:
             hello = self._hello_of(peer, lease.incarnation)
             if hello is None:
@@ -511,14 +510,15 @@ class Rendezvous:
         return checkpoints
 
     def _check_misfits(self, leases: Mapping[int, Lease | None], alike: set[int], is_late: bool) -> bool:
-        """Whether a group that trains something else has the better claim to begin: it is larger, or else first.
+        """Whether a group with a different experiment has priority: it is larger or, on a tie, has the lower number.
 
         Args:
             alike: the workers that agree with this one, itself included.
-            is_late: whether `timeout_s` has passed since another worker came.
+            is_late: whether `timeout_s` has passed since the last worker arrived.
 
         Raises:
-            DisagreementError: such a group has most of the seats, or is training; or the wait for all workers is over.
+            DisagreementError: such a group has most of the seats or is training, or the wait for all workers has timed
+                out.
         """
         here = {
             peer: (misfit, lease)
@@ -526,7 +526,7 @@ class Rendezvous:
             if (lease := leases.get(peer)) is not None and lease.incarnation == misfit.incarnation
         }
         needed = self._begin_with or len(self._everybody)
-        # A single worker may have begun by a `begin_with` of its own. On a graph one peer may be all that we see.
+        # One worker alone may have started through its own `begin_with`. On a graph, only one peer may be visible.
         telling = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
         must_yield = False
         for misfit, _ in here.values():
@@ -544,7 +544,7 @@ class Rendezvous:
         return decode_fields(state["hello"]) if "hello" in state else None
 
     def peer_info(self, peer: int, incarnation: str) -> dict[str, Any]:
-        """The info that a peer gives about itself in this incarnation; empty if it gives none.
+        """Return the info that this incarnation of a peer has published; empty if there is none.
 
         Raises:
             BusError, MessageError: the info cannot be read.
@@ -553,7 +553,7 @@ class Rendezvous:
         return hello["peer_info"] if isinstance(hello.get("peer_info"), dict) else {}
 
     def _is_beating(self, lease: Lease) -> bool:
-        """Whether a lease certainly belongs to a living worker: one of this host, or renewed since we first saw it."""
+        """Whether a lease's worker is known to be alive: it is on this host, or has renewed since it was first seen."""
         first = self._beats.setdefault(lease.worker, (lease.incarnation, lease.beat))
         if first[0] != lease.incarnation:
             first = self._beats[lease.worker] = (lease.incarnation, lease.beat)
@@ -571,7 +571,7 @@ class Rendezvous:
         if (checkpoints[-1] if checkpoints else 0) < old.since:
             return False
         if not checkpoints:
-            # From the very beginning, if the peers with which we began are still in that incarnation.
+            # Replay from step 0, if the original peers are still in the same incarnations.
             followed = {peer: (incarnation, 0) for peer, incarnation in old.seen.items()}
         return all(
             peer in strangers

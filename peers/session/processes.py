@@ -1,4 +1,4 @@
-"""The process behind a lease: which process on which host wrote it, and whether that process lives."""
+"""Identifies the process that wrote a lease, and checks whether it is alive."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from peers.types import Lease
 
 
 def process_birth(pid: int) -> str:
-    """When a process started, to tell a reused pid apart; `gone` for a zombie, empty where the time is not known."""
+    """Return a process's start time, which detects pid reuse; `gone` for a zombie, and "" if it is unknown."""
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -22,7 +22,7 @@ def process_birth(pid: int) -> str:
 
 @functools.cache
 def this_host() -> str:
-    """Host name, and on Linux the boot and the process namespace, within which a pid means something."""
+    """Return the host name plus, on Linux, the boot ID and pid namespace, within which a pid is unique."""
     parts = [platform.node() or "localhost"]
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
@@ -34,7 +34,7 @@ def this_host() -> str:
 
 
 def pseudonym(host: str) -> str:
-    """A host as a lease names it where the other workers must not learn its name."""
+    """Return the name that a lease uses for a host whose real name must stay private."""
     return f"host-{hashlib.sha256(host.encode()).hexdigest()[:12]}"
 
 
@@ -44,7 +44,7 @@ def is_same_host(named: str, host: str) -> bool:
 
 
 def is_dead(lease: Lease) -> bool:
-    """Whether the process that wrote a lease is certainly gone: it was on this host and is not there now."""
+    """Whether the process that wrote a lease is known to have exited. Only those on this host can be checked."""
     if not is_same_host(lease.host, this_host()):
         return False
     try:

@@ -1,9 +1,9 @@
 """Follows the peers on one Redis server: reads and decodes their entries, and watches their leases.
 
-Each server has a thread of its own, so one that hangs holds no other up. The thread pool decodes the large entries of a
-reply, one job for each sender, while the next reply gathers in the socket. Small entries take less time than handing
-them over, so the reader decodes those itself. A turn ends only when its entries are in the mailbox: a sender's order
-holds, and a peer is never dropped before its last messages.
+Each server has its own thread, so a hanging server does not block the others. The thread pool decodes the large entries
+of a reply, one job per sender, while the next reply arrives in the socket. Small entries are faster to decode than to
+hand over, so the reader decodes them itself. An iteration ends only when its entries are in the mailbox. This preserves
+each sender's order, and a peer is never dropped before its last messages are delivered.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ from peers.vectors.pool import POOL
 from peers.wire.header import is_chunk
 
 LAST_READS = 64
-# With more servers than this each one's leases are read less often, or a small machine would do nothing else.
+# With more servers than this, leases are polled less often, so that polling cannot saturate a small machine.
 FEW_SERVERS = 8
-# After a failure a server is left alone for this time.
+# The pause after a failure.
 REST_S = 0.2
 
 
 class ServerReader:
     """Follows the peers on one server, incarnation by incarnation.
 
-    A peer whose lease has expired is gone, and so are all peers of a server that does not answer for a whole lease. A
-    new incarnation is followed from its beginning, after the rest of the old one's entries has been read.
+    A peer is dropped when its lease expires, or when its server has not responded for a lease duration. A new
+    incarnation is followed from its start, after the remaining entries of the old one have been read.
 
-    A pattern that reads something else than entries overrides `_read` and `_follow`. One that needs more of the leases
-    overrides `_leases`.
+    A pattern that does not read outboxes overrides `_read` and `_follow`. One that polls other leases overrides
+    `_leases`.
 
     Args:
         bus, server: the bus, and the number of the server to read.
-        decoder: makes messages of the entries.
-        mailbox: takes the messages; its roster is told about the peers.
+        decoder: assembles entries into messages.
+        mailbox: receives the messages; its roster is updated from the leases.
         lease_s: how long a lease lasts.
         known: incarnations that are followed already (peer -> incarnation).
-        log: called with one line for a person.
+        log: receives each log line.
 
     Attributes:
-        poll_s: seconds between two looks at the leases.
+        poll_s: the interval between polls of the leases.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class ServerReader:
         self._decoder, self._mailbox, self._roster = decoder, mailbox, mailbox.roster
         self._lease_s = lease_s
         self._known = dict(known)
-        # Per stream the newest entry that has been read again.
+        # By stream: the latest entry that was reread.
         self._doubted: dict[tuple[int, bool], tuple[str, int]] = {}
         self.poll_s = min(max(1.0, len(bus.servers) / FEW_SERVERS), lease_s / 4)
         self._next_poll = self._quiet_until = 0.0
@@ -76,28 +76,28 @@ class ServerReader:
         self._is_stopped = False
 
     def serve(self, timeout_s: float) -> bool:
-        """One turn: look at the leases if that is due, and read.
+        """Run one iteration: poll the leases if that is due, and then read.
 
         Args:
             timeout_s: how long to wait for something to read.
 
         Returns:
-            False if the server does not answer; the next turn comes after `REST_S`.
+            False if the server does not respond; the next iteration should wait for `REST_S`.
 
         Raises:
-            PeersError: this worker cannot go on.
+            PeersError: this worker cannot continue.
         """
         try:
             if time.monotonic() >= self._next_poll:
                 leases = self._leases()
                 if self._outage.is_on:
-                    # The Redis may have lost its leases; the workers' heartbeats write them anew.
+                    # Redis may have lost its leases, so give the heartbeats time to rewrite them.
                     self._quiet_until = time.monotonic() + heartbeat_s(self._lease_s) + 1.0
                 self._watch(leases)
                 self._next_poll = time.monotonic() + self.poll_s
             self._read(timeout_s)
             self._last_answer = time.monotonic()
-            # Not before both have succeeded: each has a connection of its own, which fails once after an outage.
+            # Only after both have succeeded: each has its own connection, which fails once after an outage.
             self._outage.succeeds()
             return True
         except BusError as error:
@@ -112,17 +112,17 @@ class ServerReader:
             raise failed(error, f"reading server {self._server}") from error
 
     def _drop_silent(self) -> None:
-        """Drop all peers of the server if it fails and has not answered for a lease."""
+        """Drop all of the server's peers if it has been failing for a lease duration."""
         if self._outage.is_on and time.monotonic() - self._last_answer > self._lease_s:
             for peer in self._bus.servers[self._server]:
                 self._drop(peer, f"its Redis has not answered for {self._lease_s:g} s")
 
     def stop(self) -> None:
-        """End the turn of another thread; from now on a failure is no outage."""
+        """Interrupt the thread that is in `serve`. Later failures are not reported as outages."""
         self._is_stopped = True
         self._bus.rest(self._server)
 
-    # --- what is read -------------------------------------------------------------------------
+    # --- reading ------------------------------------------------------------------------------
 
     def _leases(self) -> Mapping[int, Lease | None]:
         """The leases of the peers on the server. Raises BusError."""
@@ -133,7 +133,7 @@ class ServerReader:
         self._bus.follow(peer, incarnation)
 
     def _read(self, timeout_s: float) -> bool:
-        """Read what has come, or wait for it; returns whether there was anything. Raises BusError."""
+        """Read the available entries, waiting if necessary, and return whether there were any. Raises BusError."""
         entries = self._bus.receive(self._server, timeout_s)
         if POOL.size > 1 and any(map(is_chunk, entries)):
             by_sender: dict[int, list[Entry]] = {}
@@ -145,19 +145,19 @@ class ServerReader:
         return bool(entries)
 
     def _take_all(self, entries: Sequence[Entry]) -> None:
-        """Decode entries in their order. Several threads may call it, each for other senders."""
+        """Decode entries in order. Threads may call this concurrently for different senders."""
         again: set[tuple[int, bool]] = set()
         for entry in entries:
             stream = entry.sender, entry.is_direct
             if stream not in again and not self._take(entry):
-                # Without the changed entry a round would be missing for ever: the stream is read again from there.
+                # Reread the stream from the corrupted entry, or its round would be missing forever.
                 self._mailbox.count("damaged")
                 self._doubted[stream] = entry.incarnation, entry.sequence
                 self._bus.read_again(entry)
                 again.add(stream)
 
     def _take(self, entry: Entry) -> bool:
-        """Decode an entry; False if it changed on its way, and should come once more."""
+        """Decode an entry. Returns False if it was corrupted in transit and should be reread."""
         try:
             received = self._decoder.feed(entry)
         except MessageError as error:
@@ -172,7 +172,7 @@ class ServerReader:
             self._mailbox.feed(received)
         return True
 
-    # --- who is there -------------------------------------------------------------------------
+    # --- membership ---------------------------------------------------------------------------
 
     def _watch(self, leases: Mapping[int, Lease | None]) -> None:
         for peer, lease in leases.items():
@@ -191,7 +191,7 @@ class ServerReader:
                 self._roster.back(peer)
 
     def _read_on(self) -> None:
-        """Read the entries that are there by now, so that all workers have the same of a peer that is gone."""
+        """Drain the available entries, so that all workers get the same final messages from a departed peer."""
         for _ in range(LAST_READS):
             if not self._read(0.01):
                 break
@@ -202,7 +202,7 @@ class ServerReader:
 
 
 class ReaderThreads:
-    """The threads of one worker that read: one for each server.
+    """One worker's reader threads, one per server.
 
     Args:
         readers: one for each server.
@@ -222,15 +222,15 @@ class ReaderThreads:
     def _run(self, reader: ServerReader) -> None:
         try:
             while not self._closing.is_set():
-                # A wait that ended sooner would cost a question more, and of 64 workers on a machine half of its time.
+                # Shorter timeouts cost extra requests; with 64 workers on one machine, half of its CPU time.
                 if not reader.serve(reader.poll_s):
                     self._closing.wait(REST_S)
-        except Exception as error:  # A thread may not die silently; the main thread raises this.
+        except Exception as error:  # Pass it to the main thread, which raises it.
             if not self._closing.is_set():
                 self._fail(failed(error, "reading"))
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """End the threads; each is awaited for `timeout_s`."""
+        """Stop the threads, waiting up to `timeout_s` for each."""
         self._closing.set()
         for reader in self._readers:
             reader.stop()

@@ -1,10 +1,10 @@
-"""The peers of a worker: who is here, and how far; and the one place where the main thread waits for them.
+"""A worker's view of its peers' liveness and progress, and the one place where the main thread waits for them.
 
-There is one record for each peer, whatever the pattern. The threads that read write into it what they see: a peer takes
-part, has sent a round, has said goodbye, is gone. The main thread waits until a condition holds.
+Every pattern keeps one record per peer. The reader threads update it when a peer is admitted, sends a round, says
+goodbye or disappears. The main thread waits until a condition holds.
 
-What always holds: a wait has a deadline, and after some seconds a line in the log that names what is awaited; the first
-failure of any thread ends every wait; a peer that is gone holds nobody up.
+Invariants: every wait has a deadline, and logs what it is waiting for after a few seconds. The first failure of any
+thread ends every wait. A departed peer blocks nobody.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ class Peer:
     """One peer, as this worker knows it.
 
     Attributes:
-        incarnation: the newest one that takes part, or asks to; empty before the first.
-        is_here: whether its lease lasts, and it has not said goodbye.
-        is_joining: whether it still takes over the state of another worker, and so holds nobody up.
-        since: it takes part in the rounds after this one.
-        clock: its newest round that has come.
+        incarnation: the latest one that participates or has asked to; empty before the first.
+        is_here: whether its lease is valid, and it has not said goodbye.
+        is_joining: whether it is still fetching another worker's state, and so is not waited for.
+        since: it participates in the rounds after this one.
+        clock: the latest round received from it.
         last: its last round, once it has said goodbye.
-        is_lost: whether it was here, and is gone without a goodbye.
+        is_lost: whether it disappeared without a goodbye.
     """
 
     incarnation: str = ""
@@ -50,13 +50,13 @@ class Peer:
 
 
 class Patience:
-    """One wait: when it gets a line in the log, and when it has been too long.
+    """Times one wait: logs when it gets long, and raises at its timeout.
 
     Args:
-        describe: says what is awaited.
-        timeout_s: how long at most.
-        log: called with one line for a person.
-        now: seconds, monotonic.
+        describe: returns a description of what is awaited.
+        timeout_s: the longest allowed wait.
+        log: receives each log line.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -66,10 +66,10 @@ class Patience:
         self._began_s, self._next_line_s = now(), LOG_AFTER_S
 
     def go_on(self) -> float:
-        """Log a line where it is time for one; returns for how many seconds there is nothing to say.
+        """Log a line if one is due, and return the seconds until the next line or the timeout.
 
         Raises:
-            StalledError: the wait has been too long.
+            StalledError: the timeout has expired.
         """
         waited_s = self._now() - self._began_s
         if waited_s >= self._timeout_s:
@@ -84,16 +84,16 @@ class Roster:
     """The records of all peers, under one lock.
 
     Args:
-        numbers: of the peers.
-        options: the limits of waits, and how many peers must be here.
-        log: called with one line for a person.
-        now: seconds, monotonic.
+        numbers: the peers' numbers.
+        options: the timeouts and `min_peers`.
+        log: receives each log line.
+        now: a monotonic clock, in seconds.
 
     Attributes:
-        lock: held while a record is read or changed, and in both functions of `until`.
+        lock: held while a record is read or changed, and while `until` calls its two functions.
         peers: the record of each peer, by its number.
-        waiting: a context; the main thread's time in it counts as waiting for the peers.
-        stop_at: the step after which the run stops; None for its end.
+        waiting: a context manager that times the main thread's waits for the peers.
+        stop_at: the step after which the run stops; None to run to the end.
     """
 
     def __init__(
@@ -113,15 +113,15 @@ class Roster:
         # The condition for which the main thread waits.
         self._awaited: Callable[[], Any] = _nothing
 
-    # --- told by the threads that read --------------------------------------------------------
+    # --- called by the reader threads ---------------------------------------------------------
 
     def admit(
         self, number: int, since: int, incarnation: str = "", clock: int | None = None, is_late: bool = False
     ) -> None:
-        """A peer takes part in the rounds after `since`. Raises KeyError: there is no such peer.
+        """Admit a peer to the rounds after `since`. Raises KeyError for an unknown peer.
 
         Args:
-            clock: its newest round that has come; `since` where not given.
+            clock: the latest round received from it; defaults to `since`.
             is_late: whether it joins a running exchange. Its own hello may arrive after this admission.
         """
         with self.lock:
@@ -137,7 +137,7 @@ class Roster:
             self._log(f"worker {number} takes part from round {since + 1}")
 
     def join(self, number: int, incarnation: str) -> None:
-        """A peer was started again, and takes over the state of another one."""
+        """Record that a peer has restarted, and is fetching another worker's state."""
         with self.lock:
             peer = self.peers[number]
             peer.incarnation, peer.last = incarnation, None
@@ -145,14 +145,14 @@ class Roster:
             self.touch()
 
     def note(self, number: int, round: int) -> None:
-        """A round of a peer has come."""
+        """Record that a peer's round has arrived."""
         with self.lock:
             peer = self.peers[number]
             peer.clock = max(peer.clock, round)
             self.touch()
 
     def leave(self, number: int, last: int) -> None:
-        """A peer has said goodbye after its round `last`."""
+        """Record that a peer has said goodbye after its round `last`."""
         with self.lock:
             peer = self.peers[number]
             is_news, peer.last = peer.last is None, last
@@ -162,7 +162,7 @@ class Roster:
             self._log(f"worker {number} left after round {last}")
 
     def drop(self, number: int, reason: str) -> None:
-        """A peer is gone without a goodbye."""
+        """Record that a peer has disappeared without a goodbye."""
         with self.lock:
             peer = self.peers[number]
             was_here, peer.is_here = peer.is_here, False
@@ -172,7 +172,7 @@ class Roster:
             self._log(f"worker {number} is gone: {reason}; continuing without it")
 
     def back(self, number: int) -> None:
-        """The same incarnation of a peer has a lease again: only the connection was interrupted."""
+        """Record that the same incarnation of a peer has a lease again: only the connection was interrupted."""
         with self.lock:
             peer = self.peers[number]
             was_lost = peer.is_lost
@@ -183,7 +183,7 @@ class Roster:
             self._log(f"worker {number} is back")
 
     def stop(self, step: int) -> None:
-        """A worker proposes that all stop after a step; the earliest step counts."""
+        """Record a proposal that all workers stop after a step. The earliest step wins."""
         with self.lock:
             self.stop_at = step if self.stop_at is None else min(self.stop_at, step)
             self.touch()
@@ -195,24 +195,24 @@ class Roster:
             self._changed.notify_all()
 
     def touch(self) -> None:
-        """Let the main thread go on if what it awaits has come; each wake takes the processor from another thread."""
+        """Wake the main thread only if its condition holds, because each wake-up takes CPU time from another thread."""
         with self.lock:
             try:
                 has_come = self._awaited()
-            except Exception:  # The main thread asks once more, and raises it.
+            except Exception:  # The main thread evaluates the condition again, and raises there.
                 has_come = True
             if has_come:
                 self._changed.notify_all()
 
-    # --- asked by the main thread -------------------------------------------------------------
+    # --- called by the main thread ------------------------------------------------------------
 
     def live(self) -> tuple[int, ...]:
-        """The peers that are here, also those that are joining."""
+        """Return the live peers, including those that are joining."""
         with self.lock:
             return tuple(number for number, peer in self.peers.items() if peer.is_here)
 
     def members(self, round: int | None = None) -> tuple[int, ...]:
-        """The peers that take part, in a certain round if one is given."""
+        """Return the participating peers, optionally for a given round."""
         with self.lock:
             return tuple(
                 number
@@ -221,7 +221,7 @@ class Roster:
             )
 
     def reached(self, round: int) -> frozenset[int]:
-        """The peers that are here, and those that said goodbye after this round or a later one."""
+        """Return the live peers, and those that said goodbye after this round or a later one."""
         with self.lock:
             return frozenset(
                 number
@@ -230,25 +230,25 @@ class Roster:
             )
 
     def incarnations(self) -> dict[int, str]:
-        """The newest incarnation of each peer that we know of."""
+        """Return the latest known incarnation of each peer."""
         with self.lock:
             return {number: peer.incarnation for number, peer in self.peers.items() if peer.incarnation}
 
     def company(self, last: int) -> Company:
-        """The peers that are here, and those that are lost, in a run whose last round is `last`."""
+        """Return the live and the lost peers of a run whose last round is `last`."""
         with self.lock:
             lost = tuple(number for number, peer in self.peers.items() if peer.is_lost)
             has_finished = any(peer.last is not None and peer.last >= last for peer in self.peers.values())
             return Company(self.live(), lost, has_finished)
 
     def lacking(self, round: int) -> int:
-        """How many peers are missing in a round to be no minority: on the other side of a cut network are more."""
+        """Return how many more peers are needed in `round` to reach `min_peers`."""
         if not self._options.min_peers or self.company(round).has_finished:
             return 0
         return max(0, self._options.min_peers - len(self.reached(0)))
 
     def lacks(self, round: int) -> str:
-        """The missing peers of `lacking`, for a person."""
+        """Describe the result of `lacking`, for the log."""
         return f"{self.lacking(round)} more peers ({term('min_peers')} {self._options.min_peers})"
 
     # --- waiting ------------------------------------------------------------------------------
@@ -283,7 +283,7 @@ class Roster:
                 self._awaited = _nothing
 
     def patience(self, describe: Callable[[], str], timeout_s: float | None = None) -> Patience:
-        """The patience for a wait that begins now; by default for as long as a wait may take."""
+        """Start the timer for a wait. The default timeout is the stall timeout."""
         timeout_s = self._options.stall_timeout_s if timeout_s is None else timeout_s
         return Patience(describe, timeout_s, self._log, self._now)
 

@@ -1,4 +1,4 @@
-"""A thread beside the main one that runs jobs in the order in which they were submitted: encode, publish."""
+"""A background thread that runs encoding and publishing jobs in submission order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Sender:
     """One thread, to which the main thread submits jobs.
 
     Args:
-        on_failure: called once, with the first exception that a job raised; no further job runs then.
+        on_failure: called once, with the first exception that a job raises. No further job runs after that.
     """
 
     def __init__(self, on_failure: Callable[[BaseException], None]):
@@ -28,10 +28,10 @@ class Sender:
         self._is_over = False
 
     def submit(self, job: Callable[[], None], timeout_s: float = 60.0) -> None:
-        """Queue a job; after a failure or the end it is not run.
+        """Queue a job. It is not run after a failure or after `close`.
 
         Raises:
-            StalledError: no room within `timeout_s`.
+            StalledError: the queue stayed full for `timeout_s`.
         """
         if not self._room.acquire(timeout=timeout_s):
             raise StalledError(f"{MOST_JOBS} jobs have waited for {timeout_s:g} s")
@@ -39,9 +39,9 @@ class Sender:
             self._newest = self._pool.submit(self._run, job)
 
     def run(self, job: Callable[[], None]) -> bool:
-        """Run a job on the caller's thread if there is no other one; False if there is (the job is not run).
+        """Run a job on the calling thread if the sender is idle, and return whether it ran.
 
-        A caller that will wait anyway so spares two changes of threads.
+        This saves two thread switches for a caller that is about to wait anyway.
         """
         if self._is_over or not self.is_idle() or not self._room.acquire(blocking=False):
             return False
@@ -53,10 +53,10 @@ class Sender:
         return self._newest.done()
 
     def drain(self, timeout_s: float, log: Callable[[str], None] = lambda line: None) -> bool:
-        """Wait until nothing is queued or running; returns whether that was reached in time.
+        """Wait until the sender is idle, and return False on a timeout.
 
         Args:
-            log: called with one line for a person, if the wait takes long.
+            log: receives one line if the wait is long.
         """
         if wait([self._newest], min(LOG_AFTER_S, timeout_s)).done:
             return True
@@ -67,7 +67,7 @@ class Sender:
         return bool(wait([self._newest], max(0.0, timeout_s - LOG_AFTER_S)).done)
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """Run no further job, and wait for the running one."""
+        """Discard the queued jobs, and wait for the running one."""
         self._is_over = True
         self._pool.shutdown(wait=False)
         wait([self._newest], timeout_s)
@@ -77,7 +77,7 @@ class Sender:
             with self._turn:
                 if not self._is_over:
                     job()
-        except BaseException as error:  # The thread's owner decides; a thread may not die silently.
+        except BaseException as error:  # Pass it to the owner, so that the thread does not die silently.
             if not self._is_over:
                 self._is_over = True
                 self._on_failure(error)

@@ -1,13 +1,12 @@
-"""The threads of a worker, whatever its pattern: they publish in order, and read every Redis that has a peer.
+"""The threads that every pattern uses: one publishes in order, and one per Redis server reads.
 
-    session.publish("hello", 0, {...})          one XADD, every peer reads it
-    session.send(leader, "result", 7, vector)   my stream for one peer
-    session.post("model", 7, {...}, kept=2)     a state on my board, read by those alone who need it
+    session.publish("hello", 0, {...})          one XADD, which every peer reads
+    session.send(leader, "result", 7, vector)   the direct stream for one peer
     session.read(incarnations)                  start the reader threads; messages go to the mailbox
-    session.finish(...)                         goodbye, and wait until the peers have published theirs
+    session.finish(...)                         say goodbye, and wait for the peers' goodbyes
 
-What always holds: submitted jobs run in order, on one thread; the first failure of any thread ends every wait of the
-main thread.
+Invariants: submitted jobs run in order, on one thread. The first failure of any thread ends every wait of the main
+thread.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ from peers.wire.layout import Layout
 
 
 class Session:
-    """One worker's threads, and its beginning and end with its peers.
+    """One worker's sender and reader threads, from hello to goodbye.
 
     Args:
-        bus: our door; closed by its owner.
+        bus: this worker's bus; the caller closes it.
         layout: the layout that every message must fit.
-        mailbox: takes the messages of the peers; its roster is where the main thread waits.
-        options: the limits of waits.
-        log: called with one line for a person.
+        mailbox: receives the peers' messages; the main thread waits on its roster.
+        options: the timeouts.
+        log: receives each log line.
         buffers: the buffer pool for the arrays of messages.
     """
 
@@ -60,14 +59,14 @@ class Session:
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")))
         self._readers: ReaderThreads | None = None
 
-    # --- beginning and end --------------------------------------------------------------------
+    # --- start and end ------------------------------------------------------------------------
 
     def hello(self, round: int, is_joining: bool, is_replaying: bool = False) -> None:
-        """Tell all peers that we are here, and begin after this round."""
+        """Announce to all peers that this worker starts after this round."""
         self.publish("hello", round, {"is_joining": is_joining, "is_replaying": is_replaying})
 
     def read(self, incarnations: Mapping[int, str], make_reader: Callable[..., ServerReader] = ServerReader) -> None:
-        """Start the reader threads; the bus follows these incarnations of the peers already.
+        """Start the reader threads. The bus must already follow these incarnations of the peers.
 
         Args:
             make_reader: called for each server followed, with the arguments of `ServerReader`.
@@ -103,7 +102,7 @@ class Session:
         self._sender.drain(self._options.finish_timeout_s, self._log)
 
     def close(self) -> None:
-        """Stop the reader threads and the sender thread; the bus is its owner's to close."""
+        """Stop the reader threads and the sender thread. The caller closes the bus."""
         if self._readers is not None:
             self._readers.close()
         self._sender.close()
@@ -115,7 +114,7 @@ class Session:
         self._sender.submit(job, self._options.stall_timeout_s)
 
     def run(self, job: Callable[[], None]) -> bool:
-        """Run a job on this thread if all submitted ones have been done; False if not (the job is not run)."""
+        """Run a job on this thread if all submitted jobs are done, and return whether it ran."""
         return self._sender.run(job)
 
     def is_idle(self) -> bool:
@@ -128,8 +127,9 @@ class Session:
         """Publish a message for every worker: a small map, or a whole vector.
 
         Args:
-            content: the sender thread reads a vector until `drain` or the end of the run: give a copy if it changes.
-            extras: small numbers that go with a vector.
+            content: a dict or a vector. The sender thread reads a vector later, so pass a copy if it may change before
+                `drain`.
+            extras: scalars to send with a vector.
         """
         self.submit(lambda: self._bus.publish(self._entries(kind, round, content, extras)))
 
@@ -141,12 +141,12 @@ class Session:
         content: dict[str, Any] | np.ndarray,
         extras: dict[str, float] | None = None,
     ) -> None:
-        """Send a message to one peer. Arguments as of `publish`."""
+        """Send a message to one peer. The arguments are those of `publish`."""
 
         def write() -> None:
             self._bus.send(peer, self._entries(kind, round, content, extras))
 
-        # The sender will wait for what comes of it.
+        # The caller waits for the response next anyway, so write on this thread if possible.
         if not self.run(write):
             self.submit(write)
 
@@ -172,10 +172,10 @@ class Session:
     # --- counting -----------------------------------------------------------------------------
 
     def stats(self, screen: Screen, *dropped: Mapping[str, int]) -> dict[str, Any]:
-        """Since the start: bytes, seconds, retries, unused messages by reason, offences; now: the number of live peers.
+        """Return the cumulative bytes, seconds, retries, unused messages and violations, and the number of live peers.
 
         Args:
-            screen: decides which contributions are used.
+            screen: the update filter.
             dropped: more messages that the pattern has not used, by reason.
         """
         return {
@@ -190,7 +190,7 @@ class Session:
 
 
 def total(*counts: Mapping[str, int]) -> dict[str, int]:
-    """Counts by reason, added up."""
+    """Sum several dicts of counts."""
     found: Counter[str] = Counter()
     for one in counts:
         found.update(one)
@@ -198,5 +198,5 @@ def total(*counts: Mapping[str, int]) -> dict[str, int]:
 
 
 def names(workers: Collection[int]) -> str:
-    """Workers for a person, in order."""
+    """Format worker numbers in ascending order, for a message."""
     return ", ".join(map(str, sorted(workers))) or "nobody"

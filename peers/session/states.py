@@ -1,9 +1,9 @@
-"""Whole states from one worker to another: vectors by name and a small map, on a board that few read.
+"""State transfer between workers: named vectors and a small dict, on a board with few readers.
 
     post_state(bus, layout, "a1b2", 7, vectors, facts)             on the sender thread
     fetch_state(bus, layout, 3, Sought("c3d4", 7, 7, "a1b2"))      on any thread, once it is there
 
-What always holds: a state is read whole, with the vectors that were expected, or refused.
+Invariant: a state is either read completely, with the expected vectors, or rejected.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from peers.wire.layout import WholeVectors
 
 Vectors = dict[str, np.ndarray]
 
-# The kind of the small map of a state.
+# The message kind of a state's small dict.
 FACTS = "facts"
 POLL_S = 0.05
-# How much longer than a lease a worker that joins waits for a state.
+# How much longer than a lease a joining worker waits for a state.
 PATIENCE_S = 5.0
 
 
@@ -51,17 +51,17 @@ def post_state(
     facts: dict[str, Any],
     kept: int = 1,
 ) -> None:
-    """Write a state; the vectors are float32 by name. Arguments and errors also as of `Bus.post`."""
+    """Write a state of named float32 vectors. See `Bus.post` for the other arguments and the errors."""
     entries = chain(encode_fields(layout, FACTS, round, facts), encode_state(layout, round, vectors, {}))
     bus.post(round, entries, kept, board)
 
 
 def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: Sought) -> tuple[Vectors, dict[str, Any]] | None:
-    """The vectors and the map of a state; None if it is not there.
+    """Return a state's vectors and dict, or None if it is not on the board.
 
     Raises:
         BusError: the server of the peer does not answer.
-        MessageError: the state is damaged or of another layout.
+        MessageError: the state is corrupted, or has a different layout.
     """
     entries = sum(map(layout.entries, layout.kinds))
     most_bytes = sum(map(layout.payload_bytes, layout.kinds)) + MAX_FIELDS_BYTES + (1 + entries) * MAX_HEADER_BYTES
@@ -72,10 +72,10 @@ def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: Sought) -> tu
 def read_state(
     layout: WholeVectors, posted: Posted, names: Collection[str], buffers: BufferPool
 ) -> tuple[Vectors, dict[str, Any]]:
-    """The vectors of a state, float32 by name, and the small values that go with them.
+    """Decode a posted state into named float32 vectors and their small values.
 
     Raises:
-        MessageError: the state is damaged, or has other vectors than `names`.
+        MessageError: the state is corrupted, or its vectors are not `names`.
     """
     assembler, vectors, values = Assembler(layout, buffers), Vectors(), dict[str, Any]()
     for entry in posted.entries or ():
@@ -100,17 +100,17 @@ def await_state(
     check: Callable[[], None],
     step_s: float = 0.0,
 ) -> tuple[Vectors, dict[str, Any]]:
-    """Wait for the state that a helper gives to this incarnation of ours.
+    """Wait for the state that a helper posts for this worker's incarnation.
 
     Args:
-        incarnation: of the helper.
+        incarnation: the helper's incarnation.
         lease_s: how long a lease lasts.
-        check: called between two looks; raises the failure of another thread.
-        step_s: how much longer a helper is awaited that is still training; it gives states between its steps.
+        check: called between polls; raises the failure of another thread.
+        step_s: extra time for a helper that is still training, because it posts states only between steps.
 
     Raises:
-        StalledError: no state came in time, or the helper lives in another incarnation by now.
-        BusError, MessageError: as of `fetch_state`.
+        StalledError: no state arrived in time, or the helper has restarted.
+        BusError, MessageError: as in `fetch_state`.
     """
     deadline = time.monotonic() + step_s + lease_s + PATIENCE_S
     server = next(number for number, peers in enumerate(bus.servers) if helper in peers)
@@ -130,26 +130,26 @@ def await_state(
 
 
 class Shelf:
-    """The states that a worker gives to joiners, each on a board that has the name of the joiner's incarnation.
+    """The states that a worker posts for joining peers, each on a board named after the joiner's incarnation.
 
     Args:
-        bus: the giver's door.
+        bus: this worker's bus.
         submit: queues a job for the sender thread.
-        lease_s: how long a lease lasts; a state stays for two.
+        lease_s: the lease duration; a state is kept for twice as long.
     """
 
     def __init__(self, bus: Bus, submit: Callable[[Callable[[], None]], None], lease_s: float):
         self._bus, self._submit, self._lease_s = bus, submit, lease_s
-        # Until when each board stays.
+        # The expiry time of each board.
         self._given: dict[str, float] = {}
 
     def put(self, layout: WholeVectors, joiner: str, vectors: Vectors, facts: dict[str, Any]) -> None:
-        """On the sender thread: write a state for this incarnation of a joiner."""
+        """Write a state for this incarnation of a joiner. Runs on the sender thread."""
         self._given[joiner] = time.monotonic() + 2 * self._lease_s
         post_state(self._bus, layout, joiner, 0, vectors, facts)
 
     def tidy(self) -> None:
-        """On the main thread: delete the states that their joiners have had time to read."""
+        """Delete the expired states. Runs on the main thread."""
         now = time.monotonic()
         for joiner in [joiner for joiner, until_s in self._given.copy().items() if now >= until_s]:
             del self._given[joiner]

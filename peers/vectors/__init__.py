@@ -1,1 +1,1 @@
-"""Vectors: slices, reductions, screening, buffers, graphs; pure."""
+"""Vectors: slices, reductions, the update filter, buffers and graphs. No network I/O."""

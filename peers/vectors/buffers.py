@@ -1,8 +1,7 @@
-"""Arrays that are used again instead of allocated anew: fresh memory costs a page fault every 4 KiB.
+"""Reuses arrays, because fresh memory costs a page fault every 4 KiB.
 
-A round's vectors live shortly, are made in one thread and dropped in another, and are large, so that the
-allocator gives their memory back to the system each time; faulting 17 MB in again takes longer than
-copying them.
+A round's vectors are large and short-lived, and are allocated in one thread and freed in another, so the allocator
+returns their memory to the system each time. Faulting 17 MB back in takes longer than copying it.
 """
 
 from __future__ import annotations
@@ -13,10 +12,10 @@ import numpy as np
 
 
 class BufferPool:
-    """float32 arrays by size. Thread-safe.
+    """A pool of float32 arrays, matched by size. Thread-safe.
 
     Args:
-        most: how many arrays are kept at most; an array that is given beyond that is dropped.
+        most: how many arrays are kept; beyond that, the oldest is dropped.
     """
 
     def __init__(self, most: int = 8):
@@ -25,7 +24,7 @@ class BufferPool:
         self._arrays: list[np.ndarray] = []
 
     def take(self, size: int) -> np.ndarray:
-        """float32 (size,) with any content; the array belongs to the caller."""
+        """Return an uninitialised float32 (size,) array, which the caller owns."""
         with self._lock:
             for index, array in enumerate(self._arrays):
                 if array.size == size:
@@ -33,10 +32,10 @@ class BufferPool:
         return np.empty(size, dtype=np.float32)
 
     def give(self, array: np.ndarray) -> None:
-        """Take an array back that has no other user any more. Views of other arrays are not kept."""
+        """Return an array that is no longer in use to the pool. Views are not kept."""
         if array.base is not None:
             return
         with self._lock:
             self._arrays.append(array)
-            # The oldest arrays go first, so that sizes without any demand do not stay.
+            # Drop the oldest first, so that unused sizes leave the pool.
             del self._arrays[: -self._most]

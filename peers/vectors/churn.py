@@ -1,7 +1,7 @@
-"""Churn as an experiment: which workers sit a step out. Pure, so that every worker knows it by itself.
+"""Simulated churn: which workers skip a step. Deterministic, so every worker can compute it locally.
 
-Each worker is absent in a share `rate` of the steps. From one step to the next it stays as it was with the chance
-`correlation`, and draws anew otherwise. So an absence lasts 1 / ((1 - correlation) (1 - rate)) steps on average.
+Each worker is absent in a fraction `rate` of the steps. In each step it keeps its status with probability
+`correlation`, and redraws it otherwise. An absence therefore lasts 1 / ((1 - correlation) (1 - rate)) steps on average.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import numpy as np
 
 
 class Churn:
-    """The absences of all workers. The work grows with the steps since the last call; not thread-safe.
+    """The absences of all workers. A call costs time proportional to the steps since the last; not thread-safe.
 
     Args:
         workers: their number.
-        rate: the share of the steps in which a worker is absent, below 1.
-        correlation: how much a step resembles the one before, below 1.
+        rate: the fraction of steps in which a worker is absent, below 1.
+        correlation: the probability of keeping the previous step's status, below 1.
         seed: the same on every worker.
     """
 
@@ -24,7 +24,7 @@ class Churn:
         self._step, self._is_absent = 0, np.zeros(workers, dtype=bool)
 
     def absent(self, step: int) -> frozenset[int]:
-        """The workers that are absent in a step; steps count from 1 and are asked for in ascending order."""
+        """Return the workers that are absent in a step. Steps count from 1, and must be queried in ascending order."""
         while self._step < step:
             self._step += 1
             random = np.random.default_rng((self._seed, self._step))

@@ -1,10 +1,10 @@
-"""The edges of each kind of graph; pure.
+"""The edges of each kind of graph. No I/O.
 
-An edge (i, j) says that the state of worker j enters the average of worker i. An undirected kind has each edge in both
-directions. The memory grows with the number of edges, and not with the square of the workers.
+An edge (i, j) means that worker i's average includes worker j's state. An undirected graph has each edge in both
+directions. Memory grows with the number of edges, not with the square of the number of workers.
 
-What always holds: the arguments alone decide. Of a random generator only uniform doubles are used, because their stream
-is the most stable one between versions of numpy, and every host must draw the same edges.
+Invariant: the result depends only on the arguments. Only uniform doubles are drawn from the random generator, because
+their stream is the most stable across numpy versions, and every host must draw the same edges.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import ArrayLike
 
-# Random edges that a bad edge tries for an exchange of ends. Unless the graph is tiny, more than a quarter of them fit.
+# How many random edges are tried for swapping ends with an invalid edge. Unless the graph is tiny, over a quarter work.
 TRIES = 100
-# Workers of a piece, and pieces, that a message names.
+# How many components, and how many workers of each, a message lists.
 SHOWN = 8
 
 
@@ -26,13 +26,13 @@ class Edges:
 
     Args:
         workers: their number.
-        readers, neighbours: int, of shapes that broadcast: the i and j of each edge. An edge may be given twice, and
-            one of a worker with itself is left out.
+        readers, neighbours: broadcastable int arrays with the i and j of each edge. Duplicates and self-loops are
+            dropped.
 
     Attributes:
         readers, neighbours: int (edges,).
         degrees: int (workers,), the number of neighbours of each worker.
-        starts: int (workers,), the place of each worker's first edge.
+        starts: int (workers,), the index of each worker's first edge.
     """
 
     def __init__(self, workers: int, readers: ArrayLike, neighbours: ArrayLike):
@@ -64,24 +64,24 @@ class Edges:
         return tuple(self.neighbours[start : start + self.degrees[worker]].tolist())
 
     def rows(self, first: int, end: int) -> np.ndarray:
-        """bool (end - first, workers): the rows of the workers from `first` to before `end` in the matrix of edges."""
+        """Return the rows `first:end` of the adjacency matrix, bool (end - first, workers)."""
         rows = np.zeros((end - first, self.workers), dtype=bool)
         chosen = slice(*np.searchsorted(self.readers, [first, end]))
         rows[self.readers[chosen] - first, self.neighbours[chosen]] = True
         return rows
 
     def waves(self, worker: int, is_reached: np.ndarray) -> Iterator[np.ndarray]:
-        """The worker, then its neighbours, then theirs, and so on; each worker once.
+        """Yield the levels of a breadth-first search from `worker`.
 
         Args:
-            is_reached: bool (workers,), the workers that are left out. Each wave is added to it.
+            is_reached: bool (workers,), the workers to skip. Each level is added to it.
         """
         wave = np.array([worker])
         while wave.size:
             is_reached[wave] = True
             yield wave
             degrees = self.degrees[wave]
-            # The places of all edges of the wave: each worker's start, and 0, 1, 2, ... after it.
+            # The indices of all edges of this level: each worker's start plus 0, 1, 2, ...
             places = np.repeat(self.starts[wave] - (np.cumsum(degrees) - degrees), degrees) + np.arange(degrees.sum())
             near = self.neighbours[places]
             wave = np.unique(near[~is_reached[near]])
@@ -94,12 +94,12 @@ def circulant(workers: int, distances: Iterable[int]) -> Edges:
 
 
 def powers(workers: int) -> list[int]:
-    """The distances 1, 2, 4, ... below the number of workers; at least the 1."""
+    """Return the distances 1, 2, 4, ... below the number of workers; always includes 1."""
     return [2**k for k in range(max(1, (workers - 1).bit_length()))]
 
 
 def grid(width: int, height: int, offsets: Iterable[tuple[int, int]]) -> Edges:
-    """Rows of `width` workers; each follows those at these offsets (x, y), and the grid has no border.
+    """A torus with rows of `width` workers, in which each worker follows those at these offsets (x, y).
 
     On a small grid several offsets lead to the same worker, or to itself.
     """
@@ -108,7 +108,7 @@ def grid(width: int, height: int, offsets: Iterable[tuple[int, int]]) -> Edges:
 
 
 def near(neighbourhood: str, radius: int) -> list[tuple[int, int]]:
-    """The offsets of a neighbourhood: up to `radius` steps to the sides, for `moore` diagonal ones too."""
+    """Return the offsets within `radius`: in Manhattan distance for `von_neumann`, else in Chebyshev distance."""
     sides = range(-radius, radius + 1)
     length: Callable[[Iterable[int]], int] = sum if neighbourhood == "von_neumann" else max
     return [(x, y) for y in sides for x in sides if 0 < length((abs(x), abs(y))) <= radius]
@@ -120,12 +120,12 @@ def star(workers: int) -> Edges:
 
 
 def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
-    """A random graph in which every worker has `degree` neighbours; it may be in pieces.
+    """A random graph in which every worker has `degree` neighbours; it may be disconnected.
 
-    How it works: each worker has `degree` ends, and random pairs of ends are the edges. A loop, and an edge that is
-    there twice, exchanges its ends with a random other edge. Of a dense graph the missing edges are drawn.
+    Each worker has `degree` stubs, which are paired at random. A self-loop or duplicate edge swaps ends with another
+    random edge. For a dense graph, the complement is drawn.
 
-    Sources: Bollobas 1980 (random pairs); McKay and Wormald 1990 (exchange of ends).
+    Sources: Bollobas 1980 (random pairing); McKay and Wormald 1990 (edge switching).
 
     Args:
         degree: 0 to workers - 1; workers x degree is even.
@@ -140,7 +140,7 @@ def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
 
 
 def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | None:
-    """One attempt of `regular`; None where no edge is left with which a bad one can exchange its ends."""
+    """One attempt of `regular`; None if an invalid edge finds no edge to swap ends with."""
 
     def key(one: int, other: int) -> int:
         return min(one, other) * workers + max(one, other)
@@ -178,16 +178,16 @@ def random_ring(workers: int, random: np.random.Generator) -> Edges:
 
 
 def small_world(workers: int, degree: int, p: float, random: np.random.Generator) -> Edges:
-    """A ring with `degree / 2` neighbours on each side, where some edges lead to random workers; it may be in pieces.
+    """A ring with `degree / 2` neighbours on each side and some randomly rewired edges; it may be disconnected.
 
     Source: Watts and Strogatz, "Collective dynamics of 'small-world' networks", Nature 1998.
 
     Args:
         degree: even, at most workers - 1; the mean degree.
-        p: the chance of an edge to get another end.
+        p: the probability of rewiring an edge.
     """
     half = degree // 2
-    # Each worker with its neighbours, so that no new edge leads to one of them.
+    # Each worker and its neighbours, which a rewired edge must avoid.
     taken = [{(worker + distance) % workers for distance in range(-half, half + 1)} for worker in range(workers)]
     for distance, worker in np.argwhere(random.random((half, workers)) < p).tolist():
         if len(taken[worker]) == workers:
@@ -205,7 +205,7 @@ def small_world(workers: int, degree: int, p: float, random: np.random.Generator
 
 
 def erdos_renyi(workers: int, p: float, random: np.random.Generator) -> Edges:
-    """Each pair of workers is connected with chance p; the graph may be in pieces."""
+    """Each pair of workers is connected with probability p; the graph may be disconnected."""
     drawn = _listed([np.flatnonzero(random.random(workers) < p) for _ in range(workers)])
     # Each pair has two draws, and that of its lower worker counts.
     counts = drawn.readers < drawn.neighbours
@@ -219,7 +219,7 @@ def epidemic(workers: int, degree: int, random: np.random.Generator) -> Edges:
     """
     distances = np.empty((degree, workers), dtype=np.int64)
     for k, last in enumerate(range(workers - 1 - degree, workers - 1)):
-        # Floyd's way to draw without repetition, for all workers at once: a repeated number becomes the last one.
+        # Floyd's sampling without replacement, for all workers at once: a repeated number becomes the last one.
         distance = (random.random(workers) * (last + 1)).astype(np.int64)
         distance[(distances[:k] == distance).any(axis=0)] = last
         distances[k] = distance
@@ -237,22 +237,22 @@ def pieces(edges: Edges) -> list[tuple[int, ...]]:
 
 
 def described(groups: list[tuple[int, ...]]) -> str:
-    """The pieces of a graph for a person: `2 pieces: 0, 1, 2 | 3, 4`; the first ones where they are many."""
+    """Format a graph's first components for a message, as in `2 components: 0, 1, 2 | 3, 4`."""
     shown = [", ".join(map(str, group[:SHOWN])) + ", ..." * (len(group) > SHOWN) for group in groups[:SHOWN]]
     return f"{len(groups)} pieces: {' | '.join(shown)}{' | ...' * (len(groups) > SHOWN)}"
 
 
 def chance_connected(workers: int, p: float) -> float:
-    """The chance that `erdos_renyi` draws a connected graph; exact to rounding.
+    """Return the probability that `erdos_renyi` draws a connected graph, exact up to rounding.
 
-    How it works: where the graph is in pieces, worker 0 lies in a connected one of some size k, and none of the
-    k (workers - k) edges between this piece and the others is there.
+    In a disconnected graph, worker 0 lies in a connected component of some size k, and all k (workers - k) edges
+    between that component and the rest are missing.
 
     Source: Gilbert, "Random Graphs", Annals of Mathematical Statistics 1959.
     """
     if p >= 1:
         return 1.0
-    logarithms = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, workers)))])  # of the factorials
+    logarithms = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, workers)))])  # log factorials
     connected = np.ones(workers + 1)
     for count in range(2, workers + 1):
         size = np.arange(1, count)

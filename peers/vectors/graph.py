@@ -1,28 +1,27 @@
-"""The graph of the workers: whose states enter a worker's average in a round, and with which weights.
+"""The communication graph: whose states a worker averages in a round, and with which weights.
 
 | kind                 | neighbours of a worker |
 | -------------------- | ---------------------- |
 | ring                 | the next one on each side |
-| torus                | the next one on each of the four sides of a grid without a border |
+| torus                | the next one on each of the four sides of a wrapping grid |
 | complete             | all others |
 | star                 | worker 0; worker 0 has all others |
 | regular              | `degree` random ones |
-| small_world          | `degree / 2` on each side of a ring; a share `p` of these edges leads to random workers |
-| erdos_renyi          | each other worker with chance `p` |
+| small_world          | `degree / 2` on each side of a ring; a fraction `p` of these edges is rewired at random |
+| erdos_renyi          | each other worker with probability `p` |
 | exponential          | those at the distances 1, 2, 4, ... on each side of a ring |
 | one_peer_exponential | one, at the distance 1, 2, 4, ... in turn; directed |
 | epidemic             | the workers that send to this one; each sends to `degree` random others in a round; directed |
-| file                 | as an edge list or an adjacency list says |
+| file                 | as given by an edge list or an adjacency list |
 
-How it works: a graph is a pure function of its arguments and the round. So every worker computes the same graph by
-itself, and no process has to hand it out. Regular, small_world and erdos_renyi are drawn once, or anew in each round;
-a draw in several pieces is dropped, and the next one is taken.
+A graph is a pure function of its arguments and the round, so every worker computes the same graph locally. Regular,
+small_world and erdos_renyi are drawn once, or redrawn in each round. A disconnected draw is rejected and repeated.
 
-Metropolis weights are 1 / (1 + the larger degree of the two workers), uniform ones are 1 / (1 + own degree). The own
-state has the rest of the sum of 1, and the weight of every neighbour that is absent.
+Metropolis weights are 1 / (1 + the larger degree of the two workers), and uniform weights are 1 / (1 + own degree). The
+own state gets the remainder up to 1, including the weight of every absent neighbour.
 
-What always holds: the weights of a worker add up to 1. Metropolis weights of an undirected graph are symmetric, also
-where two workers miss each other; so an average moves no sum over all workers.
+Invariants: a worker's weights sum to 1. The Metropolis weights of an undirected graph are symmetric, even if two
+workers miss each other, so averaging preserves the sum over all workers.
 
 Sources: Xiao and Boyd, "Fast linear iterations for distributed averaging", 2004 (weights); Ying et al., "Exponential
 Graph is Provably Efficient for Decentralized Deep Training", NeurIPS 2021 (exponential graphs; there the static one is
@@ -48,18 +47,18 @@ KINDS = (
     *("ring", "torus", "complete", "star", "regular", "small_world", "erdos_renyi", "exponential"),
     *("one_peer_exponential", "epidemic", "file"),
 )
-# The kinds whose edges can be drawn once, or anew in each round.
+# The kinds whose edges can be drawn once, or redrawn in each round.
 DRAWN = ("regular", "small_world", "erdos_renyi")
 WEIGHTS = ("metropolis", "uniform")
-# Of a graph that never repeats, so many rounds count for its diameter, mean gap and digest.
+# For an aperiodic graph, the number of rounds used for its diameter, mean gap and digest.
 ROUNDS = 16
-# Drawn rounds that are kept: those between a worker and its neighbours under a small slack.
+# How many drawn rounds are cached: enough to span a worker and its neighbours under a small slack.
 KEPT = 16
-# Smaller chances to draw a connected graph are refused, because every round would need many draws.
+# A lower probability of drawing a connected graph is refused, because every round would need many draws.
 LEAST_CHANCE = 0.1
-# Above these workers the gap is left out, and a static graph's diameter is a bound: both take cubic time.
+# With more workers, the gap is omitted and a static graph's diameter is only bounded: both take cubic time.
 LARGE = 2048
-# The rows of the matrix of edges that the digest has in memory at once; a multiple of 8.
+# How many rows of the adjacency matrix the digest holds in memory at once; a multiple of 8.
 DIGEST_ROWS = 64
 
 _PURPOSE = 0x67A9  # keeps this stream of random numbers apart from others drawn from the same seed
@@ -70,7 +69,7 @@ class Graph:
 
     Args:
         workers: their number.
-        draw: gives the edges of a round; pure.
+        draw: a pure function that returns the edges of a round.
         period: the number of rounds after which the edges repeat; None for never.
         is_directed: whether a worker may follow one that does not follow it.
         is_uniform: whether the weights are uniform; else they are Metropolis weights.
@@ -98,15 +97,15 @@ class Graph:
     # --- the edges of a worker ----------------------------------------------------------------
 
     def neighbours(self, worker: int, round: int = 0) -> tuple[int, ...]:
-        """The peers whose states enter this worker's average in a round, ascending.
+        """Return the peers whose states this worker averages in a round, ascending.
 
         Raises:
-            ValueError: the worker number is outside 0..workers-1; so do all methods with a worker.
+            ValueError: the worker number is outside 0..workers-1. All methods that take a worker check this.
         """
         return self._kept_neighbours(self._checked(worker), round % self._period if self._period else round)
 
     def readers(self, worker: int, round: int = 0) -> tuple[int, ...]:
-        """The peers whose averages this worker's state enters in a round, ascending."""
+        """Return the peers that average this worker's state in a round, ascending."""
         return self._at(round).reversed.of(self._checked(worker))
 
     def ever(self, worker: int) -> tuple[int, ...]:
@@ -116,9 +115,9 @@ class Graph:
         return self._union.of(self._checked(worker))
 
     def acquaintances(self, worker: int) -> tuple[int, ...]:
-        """The peers that this worker meets at the start, ascending: it follows them or they follow it.
+        """Return this worker's rendezvous peers, ascending: those that it follows, and those that follow it.
 
-        Of a dynamic graph the first rounds count, as many as it takes to connect all workers.
+        For a dynamic graph, the first rounds are combined until they connect all workers.
         """
         return self._first.of(self._checked(worker))
 
@@ -127,11 +126,11 @@ class Graph:
         return int(self._at(round).degrees[self._checked(worker)])
 
     def weights(self, worker: int, round: int = 0, present: Collection[int] | None = None) -> dict[int, float]:
-        """The weight of each state in this worker's average, the own one included, in worker order; their sum is 1.
+        """Return the weights of this worker's average, including its own, in worker order. They sum to 1.
 
         Args:
-            present: the peers whose states are here; None for all neighbours. The own state has the weights of the
-                neighbours that are absent.
+            present: the peers whose states are available; None for all neighbours. The own state gets the weights of
+                the absent neighbours.
         """
         if present is None or set(present).issuperset(self.neighbours(worker, round)):
             return self._kept_row(self._checked(worker), round % self._period if self._period else round).copy()
@@ -147,12 +146,12 @@ class Graph:
 
     @property
     def is_large(self) -> bool:
-        """Whether `matrix` and the gaps would take too long, and `diameter` may be too large."""
+        """Whether the graph is too large for `matrix` and the gaps; `diameter` may then be an overestimate."""
         return self.workers > LARGE
 
     @cached_property
     def is_symmetric(self) -> bool:
-        """Whether the weights stay the same, and each two neighbours give each other the same weight."""
+        """Whether the weight matrix is static and symmetric."""
         at = self._at(0)
         has_equal_degrees = bool((at.degrees[at.readers] == at.degrees[at.neighbours]).all())
         return not self.is_dynamic and (has_equal_degrees or not self._is_uniform)
@@ -162,16 +161,16 @@ class Graph:
         return self._weights(0, self.workers, round)
 
     def spectral_gap(self, round: int = 0) -> float:
-        """The share of the distance between the workers' states and their mean that a round takes away at least.
+        """Return the minimum fraction by which a round reduces the workers' distance from their mean.
 
-        It is 1 - the second largest modulus of an eigenvalue of `matrix`; for a directed graph, of a singular value.
-        Rounds of a dynamic graph mix well together, while one of them alone may take nothing away. An epidemic round
-        moves the mean and may even add to the distance. For such graphs see `mean_gap`.
+        It is 1 minus the second largest eigenvalue modulus of `matrix`, or singular value for a directed graph. A
+        dynamic graph's rounds may mix well together although a single one has a gap of 0. An epidemic round shifts the
+        mean, and can even increase the distance. For such graphs, see `mean_gap`.
         """
         weights = self.matrix(round)
         if self.is_directed:
             return 1.0 - _distance(weights)
-        # Uniform weights are no symmetric matrix; this one is, and has the same eigenvalues.
+        # With uniform weights the matrix is not symmetric; this similar matrix is.
         moduli = np.sort(np.abs(np.linalg.eigvalsh(np.sqrt(weights * weights.T))))
         return 1.0 - float(moduli[-2]) if self.workers > 1 else 1.0
 
@@ -184,7 +183,7 @@ class Graph:
         if not self.is_dynamic:
             return self.spectral_gap()
         product, passed = np.identity(self.workers), 0
-        # Below this distance all is rounding.
+        # Below this distance, only rounding error remains.
         while passed < (self._period or ROUNDS) and np.linalg.norm(product - product.mean(axis=0)) > 1e-9:
             product = self.matrix(passed) @ product
             passed += 1
@@ -192,10 +191,10 @@ class Graph:
 
     @cached_property
     def diameter(self) -> int:
-        """Rounds until a message of any worker has reached every other one.
+        """The number of rounds until any worker's message has reached every other worker.
 
-        Of a graph that never repeats, the largest number for messages of its first `ROUNDS` rounds. Of a large
-        static graph, the longest way to worker 0 and back, which is at most twice the true number.
+        For an aperiodic graph, it is the maximum over messages sent in the first `ROUNDS` rounds. For a large static
+        graph, it is twice the eccentricity of worker 0, which is at most twice the true value.
         """
         if self.is_large and not self.is_dynamic:
             waves = self._at(0).waves(0, np.zeros(self.workers, dtype=bool))
@@ -208,7 +207,7 @@ class Graph:
         Each worker passes on all that it has heard.
         """
         own = np.arange(self.workers)
-        # Bit j % 64 of heard[j // 64, i] tells whether worker i has the message of worker j.
+        # Bit j % 64 of heard[j // 64, i] is set if worker i has the message of worker j.
         heard = np.zeros((self.workers // 64 + 1, self.workers), dtype=np.uint64)
         heard[own // 64, own] = np.left_shift(np.uint64(1), (own % 64).astype(np.uint64))
         everything = np.bitwise_or.reduce(heard, axis=1, keepdims=True)
@@ -224,7 +223,7 @@ class Graph:
 
     @cached_property
     def digest(self) -> str:
-        """16 hexadecimal digits of a hash of the edges; of the first `ROUNDS` rounds where the graph never repeats."""
+        """A hash of the edges, as 16 hex digits. For an aperiodic graph it covers the first `ROUNDS` rounds."""
         digest = hashlib.sha256(str(self.workers).encode())
         for round in range(self._period or ROUNDS):
             for first in range(0, self.workers, DIGEST_ROWS):
@@ -233,14 +232,17 @@ class Graph:
         return digest.hexdigest()[:16]
 
     def _weights(self, first: int, end: int, round: int, is_here: np.ndarray | None = None) -> np.ndarray:
-        """The rows `first:end` of `matrix`; bool (workers,) tells the peers whose states are here, None all."""
+        """Return the rows `first:end` of `matrix`.
+
+        `is_here`, bool (workers,), marks the available states; None for all.
+        """
         at = self._at(round)
         neighbours, own = at.rows(first, end), at.degrees[first:end, None]
         share = 1 / (1 + own)
         found = np.where(neighbours, share if self._is_uniform else 1 / (1 + np.maximum(own, at.degrees)), 0.0)
         if is_here is not None:
             found[:, ~is_here] = 0.0
-        # By this sum of differences the own weight equals the others' to the last bit where all degrees are equal.
+        # Summing differences makes the own weight bitwise equal to the others' when all degrees are equal.
         rest = np.where(neighbours, share - found, 0.0).sum(axis=1)
         found[np.arange(end - first), np.arange(first, end)] = share[:, 0] + rest
         return found
@@ -283,26 +285,26 @@ def build(
     is_dynamic: bool = False,
     weights: str = "metropolis",
 ) -> Graph:
-    """A connected graph by the name of its kind. Arguments that the kind does not have are ignored.
+    """Build a connected graph of the given kind. Arguments that the kind does not use are ignored.
 
     Args:
         kind: one of `KINDS`.
         workers: their number, at least 1.
-        degree: of regular, small_world (there the mean degree) and epidemic.
-        p: a chance, of small_world and erdos_renyi.
-        seed: of the random kinds, >= 0.
-        listed: the edges of the kind file, as of `peers.vectors.graph_file`.
+        degree: the degree for regular and epidemic, or the mean degree for small_world.
+        p: the probability for small_world and erdos_renyi.
+        seed: the seed for the random kinds, >= 0.
+        listed: the edges for the kind file, from `peers.vectors.graph_file`.
         shape: width and height of a torus; None for the one nearest to a square.
-        is_dynamic: whether one of the kinds `DRAWN` is drawn anew in each round.
+        is_dynamic: whether to redraw a kind in `DRAWN` in each round.
         weights: one of `WEIGHTS`. The weights of epidemic are always uniform, because Metropolis weights need an
             undirected graph.
 
     Raises:
-        GraphError: there is no such graph, it does not connect all workers, or the file is none.
+        GraphError: the arguments describe no graph that connects all workers.
     """
     _check(kind, workers, degree, p, is_dynamic, weights)
     is_uniform = weights == "uniform"
-    # Where a kind needs them, they are there.
+    # `_check` has ensured that they are set if the kind needs them.
     degree, p = degree or 0, p or 0.0
 
     def random(round: int) -> np.random.Generator:
@@ -330,10 +332,10 @@ def build(
 
 
 def lattice(width: int, height: int, neighbourhood: str, radius: int = 1) -> Graph:
-    """The cells of a grid without a border, as the graph of width x height workers; worker n is at x = n mod width.
+    """Build the graph of a wrapping grid of width x height workers; worker n is at x = n mod width.
 
     Args:
-        neighbourhood: as of `peers.vectors.edges.near`, or `ring`: the next `radius` workers on each side.
+        neighbourhood: as in `peers.vectors.edges.near`, or `ring`: the next `radius` workers on each side.
     """
     if neighbourhood == "ring":
         found = edges.circulant(width * height, [*range(1, radius + 1), *range(-radius, 0)])
@@ -343,7 +345,7 @@ def lattice(width: int, height: int, neighbourhood: str, radius: int = 1) -> Gra
 
 
 def _connected(draw: Callable[[np.random.Generator], Edges], random: np.random.Generator) -> Edges:
-    """The first drawn graph that is in one piece."""
+    """Draw graphs until one is connected."""
     while True:
         found = draw(random)
         if len(edges.pieces(found)) == 1:
@@ -351,7 +353,7 @@ def _connected(draw: Callable[[np.random.Generator], Edges], random: np.random.G
 
 
 def _fixed(kind: str, workers: int, listed: Edges | None, shape: tuple[int, int] | None) -> Edges:
-    """The edges of a kind that has no chance in it. Raises GraphError."""
+    """Return the edges of a deterministic kind. Raises GraphError."""
     match kind:
         case "ring":
             return edges.circulant(workers, [1, -1])
@@ -386,7 +388,7 @@ def _sides(workers: int, shape: tuple[int, int] | None) -> tuple[int, int]:
 
 
 def _check(kind: str, workers: int, degree: int | None, p: float | None, is_dynamic: bool, weights: str) -> None:
-    """Raise GraphError where no graph of this kind has these numbers, whatever the seed."""
+    """Raise GraphError if no graph of this kind exists for these arguments, with any seed."""
     if kind not in KINDS:
         raise GraphError(f"graph: unknown kind {kind!r}; known: {', '.join(KINDS)}")
     if weights not in WEIGHTS:
@@ -423,5 +425,5 @@ def _check_degree(kind: str, workers: int, degree: int | None) -> None:
 
 
 def _distance(weights: np.ndarray) -> float:
-    """The largest share of the distance between the workers' states and their mean that these weights leave."""
+    """Return the largest fraction of the workers' distance from their mean that these weights leave."""
     return float(np.linalg.norm(weights - weights.mean(axis=0), 2))

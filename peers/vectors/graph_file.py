@@ -1,11 +1,11 @@
-"""The graph of a text file: an edge list, or an adjacency list.
+"""Reads a graph from a text file: an edge list or an adjacency list.
 
-A row is a worker and one or more of its neighbours, such as `0 1` or `0 1 2 5`. An edge counts for both of its workers
-and may be there twice. A worker alone in its row adds no edge.
+A row holds a worker and one or more of its neighbours, such as `0 1` or `0 1 2 5`. Edges are undirected, and may be
+listed twice. A row with a single worker adds no edge.
 
-Other programs write an edge list with a weight in a third column, with attributes in braces, or with the names of the
-columns above. All these are left out. Where each row has three whole numbers, the third is a neighbour or a weight; the
-file is refused if both give a graph of all workers.
+Other programs write edge lists with a weight in a third column, attributes in braces, or a header row. All of these are
+ignored. If every row has three integers, the third may be a neighbour or a weight, and the file is refused if both
+readings connect all workers.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ Row = tuple[int, list[str]]
 
 
 class Listed(NamedTuple):
-    """The edges of a file, each in both directions, and whether columns were left out."""
+    """The edges of a file, each in both directions, and whether columns were ignored."""
 
     edges: Edges
     has_more: bool
 
 
 def edges_of(rows: Iterable[Row], workers: int, name: str) -> Listed:
-    """The edges in the rows of a file.
+    """Parse the rows of a file into edges.
 
     Args:
-        rows: the number of each line that is not empty, and its words.
-        name: of the file, for messages.
+        rows: the line number and the words of each non-empty line.
+        name: the file's name, for error messages.
 
     Raises:
-        GraphError: the rows are no graph, or do not connect the workers 0..workers-1.
+        GraphError: the rows are invalid, or do not connect the workers 0..workers-1.
     """
     rows = list(rows)
     has_attributes = any(word.startswith("{") and word != "{}" for _, words in rows for word in words)
@@ -71,7 +71,7 @@ def edges_of(rows: Iterable[Row], workers: int, name: str) -> Listed:
 
 
 def _without_attributes(words: list[str]) -> list[str]:
-    """The words before those in braces, which networkx writes behind an edge."""
+    """Drop the attributes in braces that networkx writes after an edge."""
     return words[: next((place for place, word in enumerate(words) if place and word.startswith("{")), None)]
 
 
@@ -82,7 +82,7 @@ def _has_both_directions(rows: list[Row], edges: Edges) -> bool:
 
 
 def _edges(rows: list[Row], workers: int, name: str) -> Edges:
-    """The edges of rows that have workers only. Raises GraphError."""
+    """Parse rows that contain only worker numbers. Raises GraphError."""
     pairs: list[tuple[int, int]] = []
     is_there = np.zeros(workers, dtype=bool)
     for line, words in rows:

@@ -1,4 +1,4 @@
-"""Noise for privacy, added to the vectors that leave a worker. Pure but for its source of chance.
+"""Privacy noise for the vectors that a worker sends. No I/O apart from the random source.
 
 | kind           | every neighbour gets | what stays with the worker |
 | -------------- | -------------------- | -------------------------- |
@@ -7,9 +7,8 @@
 | anticorrelated | x + z_t - z_(t-1)    | x + z_t - z_(t-1) |
 | zip            | x + its own z_r      | x, or x + a noise of its own |
 
-z ~ N(0, std^2) in each coordinate. The noises of zip cancel in the average of the whole network: weighted by the
-weights with which the receivers take them, they add up to zero. So the mean of all workers does not move, while no
-neighbour sees x.
+z ~ N(0, std^2) in each coordinate. The noise vectors of zip sum to zero when weighted by the receivers' averaging
+weights. The mean of all workers is therefore preserved, while no neighbour sees x.
 
 Sources: Cyffers, Even, Bellet, Massoulie, "Muffliato", NeurIPS 2022; Biswas et al., "Low-Cost Privacy-Preserving
 Decentralized Learning" (Zip-DL), PoPETs 2025. Departure from the latter's released code: there the noises cancel only
@@ -23,28 +22,28 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-# Gives standard normal float32 values, (size,).
+# Returns standard normal float32 values, (size,).
 Normal = Callable[[int], np.ndarray]
 
 
 def normal(seed: Sequence[int] | None = None) -> Normal:
-    """Standard normal noise.
+    """Return a source of standard normal noise.
 
     Args:
-        seed: numbers >= 0, for noise that repeats; None for noise that no other can predict, with a key from the
-            operating system.
+        seed: non-negative integers for reproducible noise; None for unpredictable noise, seeded by the operating
+            system.
     """
     random = np.random.Generator(np.random.Philox(np.random.SeedSequence(seed)))
     return lambda size: random.standard_normal(size, dtype=np.float32)
 
 
 def cancelling(size: int, std: float, weights: Mapping[int, float], draw: Normal) -> dict[int, np.ndarray]:
-    """The noise for each receiver, float32 (size,); the sum over the receivers of weight times noise is zero.
+    """Return float32 (size,) noise for each receiver, such that the weighted sum over the receivers is zero.
 
     Args:
-        std: standard deviation for the receiver with the largest weight. One with a smaller weight gets as much more
-            noise as its weight is smaller.
-        weights: by receiver, at least two, the weight with which it takes our vector.
+        std: the standard deviation for the receiver with the largest weight. The others' noise is inversely
+            proportional to their weights.
+        weights: the weight that each receiver gives this worker's vector; at least two receivers.
     """
     count, largest = len(weights), max(weights.values())
     fresh = {receiver: draw(size) for receiver in sorted(weights)}

@@ -1,8 +1,7 @@
-"""The schedule of partial exchange: the slice of the vector that leaves in each round.
+"""The schedule of partial exchange: which slice of the vector is sent in each round.
 
-Parts are slices of the flat vector, balanced to one element. Every worker sends the same part in
-a round, so a round is complete for a reader when that worker's one message is whole. After
-`parts` rounds every gathered value has left exactly once. A round is a step.
+Parts are slices of the flat vector whose sizes differ by at most one element. Every worker sends the same part in a
+round, as one message. After `parts` rounds, every accumulated value has been sent exactly once. One round is one step.
 
 Source: Watcharapichat et al., "Ako: Decentralised Deep Learning with Partial Gradient Exchange",
 SoCC 2016, section 3 (there the parts follow the layers and differ five to one in size).
@@ -26,12 +25,12 @@ def balanced(whole: Slice, parts: int) -> list[Slice]:
 
 
 class Schedule:
-    """The slice of each round, counted from 1. Pure and unchanging.
+    """The slice of each round, counted from 1. Immutable.
 
     Args:
         size: number of values in the vector.
         parts: the number of parts of the vector.
-        since: the round after which this schedule holds; its first part leaves in the next one.
+        since: the round after which this schedule applies; its first part is sent in the next round.
     """
 
     def __init__(self, size: int, parts: int, since: int = 0):
@@ -53,5 +52,5 @@ class Schedule:
         return self.slices[(round - self.since - 1) % self.parts]
 
     def changed(self, parts: int, since: int) -> Schedule:
-        """The schedule of the same vector in other parts, from the round after `since` on."""
+        """Return a schedule with a different number of parts, which applies after round `since`."""
         return Schedule(self.size, parts, since)

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-# 1 MiB: the operands stay in the processor's cache, and a job takes far longer than handing Python's lock over.
+# 1 MiB: the operands fit in the CPU cache, and a job takes far longer than a GIL handover.
 SLICE_VALUES = 256 * 1024
 
 Item = TypeVar("Item")
@@ -42,7 +42,7 @@ class ThreadPool:
         self._helpers: ThreadPoolExecutor | None = None
 
     def resize(self, size: int) -> None:
-        """Use this many threads from now on. Calls in progress finish on the old ones, which then end."""
+        """Use this many threads from now on. Calls in progress finish on the old threads, which then exit."""
         if size < 1:
             raise ValueError(f"a pool needs at least one thread, not {size}")
         if size != self.size:
@@ -50,14 +50,14 @@ class ThreadPool:
             self._helpers = ThreadPoolExecutor(size - 1, "degan-pool") if size > 1 else None
 
     def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-        """`[work(item) for item in items]`, for jobs that are independent and mostly run without Python's lock."""
+        """Return `[work(item) for item in items]`, for independent jobs that mostly release the GIL."""
         helpers = self._helpers
         if helpers is None or len(items) < 2:
             return [work(item) for item in items]
 
         waiting = deque(enumerate(items))
         results: list[Any] = [None] * len(items)
-        # Each thread has its own.
+        # numpy's error state is per thread, so pass it on.
         float_errors = np.geterr()
 
         def drain() -> None:
@@ -95,5 +95,5 @@ def _next(waiting: deque[Item]) -> Item | None:
 
 
 POOL = ThreadPool()
-# A fork has none of the threads.
+# A forked child has none of the threads.
 os.register_at_fork(after_in_child=lambda: POOL.resize(1))

@@ -1,4 +1,4 @@
-"""Robust rules: several vectors of the same slice become one, which a few bad vectors cannot move far.
+"""Robust aggregation: combines vectors of the same slice so that a few bad ones have limited influence.
 
 | rule          | result | influence of a bad vector |
 | ------------- | ------ | ------------------------- |
@@ -8,15 +8,15 @@
 | trimmed_mean  | per coordinate the mean without the largest and smallest | none beyond the honest vectors |
 | centered_clip | the mean of the vectors around a centre, clipped to a radius | at most radius/n |
 
-What always holds: only the vectors, in the order given, decide, so two workers with the same vectors in
-the same order have the same result, bit by bit. Median and trimmed mean work on each coordinate alone, so their
-result does not depend on the number of parts of a vector. Neutral settings (`byzantine` 0, an infinite radius) give
-the mean bit by bit. Every rule works slice by slice on the thread pool (`peers.vectors.pool`).
+Invariants: the result depends only on the vectors and their order, so two workers with the same input get bitwise equal
+results. Median and trimmed mean are coordinate-wise, so they do not depend on the number of parts. Neutral settings
+(`byzantine` 0, an infinite radius) are bitwise equal to the mean. Every rule runs slice by slice on the thread pool
+(`peers.vectors.pool`).
 
-Sources: Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018 (median, trimmed mean); Karimireddy, He,
-Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021, algorithm 2 (centred clipping; there
-the centre starts at the last aggregate, here at the median, so that no worker needs a memory, and the
-radius follows the data).
+Sources: Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018 (median, trimmed mean); Karimireddy, He, Jaggi,
+"Learning from History for Byzantine Robust Optimization", ICML 2021, algorithm 2 (centred clipping). There the centre
+starts at the previous aggregate. Here it starts at the median, so that workers keep no state, and the radius adapts to
+the data.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RULES = ("clipped_mean", "median", "trimmed_mean", "centered_clip")
 
 
 def build(rule: str, byzantine: int = 1) -> Reduce:
-    """A rule by its name; `sum` is no robust rule and gives the mean here.
+    """Return an aggregation by name. `sum` is handled by the caller, and gives the mean here.
 
     Args:
         rule: mean, or one of `RULES`.
@@ -80,7 +80,7 @@ def mean(vectors: list[np.ndarray]) -> np.ndarray:
 
 
 def plain_sum(vectors: list[np.ndarray]) -> np.ndarray:
-    """The sum in the order given; as `mean`."""
+    """Return the sum in the given order; see `mean` for the arguments."""
     found = np.empty_like(vectors[0])
     with np.errstate(over="ignore", invalid="ignore"):
         POOL.map_slices(lambda here: _add_up(vectors, here, found), found.size)
@@ -98,11 +98,11 @@ def _add_up(vectors: list[np.ndarray], here: slice, total: np.ndarray) -> None:
 
 
 def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, scratch: np.ndarray) -> None:
-    """The sum of vectors, each times its weight, in the order given. Equal weights are applied to the sum, at once.
+    """Compute the weighted sum of vectors in the given order. Equal weights are applied once, to the sum.
 
     Args:
         terms: weights and vectors, at least one, float32 (size,) each; not changed.
-        total, scratch: float32 (size,); one gets the sum, and the other one is overwritten.
+        total, scratch: float32 (size,). `total` receives the sum, and `scratch` is overwritten.
     """
     terms = list(terms)
     (first, vector), *others = terms
@@ -129,7 +129,7 @@ def add_to(values: np.ndarray, change: np.ndarray) -> None:
 
 
 def minus(values: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """`values - other`, float32 (size,) each, without a warning where that is not finite."""
+    """Return `values - other`, float32 (size,), without warnings for non-finite results."""
     found = np.empty_like(values)
     with np.errstate(over="ignore", invalid="ignore"):
         POOL.map_slices(lambda here: np.subtract(values[here], other[here], out=found[here]), found.size)
@@ -143,7 +143,7 @@ def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequen
     that is not finite counts as zero.
 
     Args:
-        weights: of the vectors, with the sum 1; None for equal ones.
+        weights: the vectors' weights, which sum to 1; None for equal weights.
     """
     norms = [norm(vector) for vector in vectors]
     clipped = _cut(vectors, norms, factor * _middle(norms))
@@ -155,10 +155,10 @@ def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequen
 
 
 def median(vectors: list[np.ndarray]) -> np.ndarray:
-    """The coordinate-wise median (of an even number the mean of the middle two).
+    """The coordinate-wise median; for an even count, the mean of the middle two.
 
-    With fewer than half bad, whatever they hold, every coordinate lies between the smallest and the largest honest
-    one. NaN counts as plus infinity.
+    If fewer than half of the vectors are bad, every coordinate lies between the smallest and the largest honest value.
+    NaN counts as plus infinity.
     """
     half = len(vectors) // 2
 
@@ -176,9 +176,8 @@ def median(vectors: list[np.ndarray]) -> np.ndarray:
 def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
     """The coordinate-wise mean without the `byzantine` smallest and largest values.
 
-    With at most `byzantine` bad vectors, whatever they hold, every coordinate lies between the smallest and the largest
-    honest one, up to rounding. Of few vectors so many are trimmed that at least one is left. NaN counts
-    as plus infinity.
+    With at most `byzantine` bad vectors, every coordinate lies between the smallest and the largest honest value, up to
+    rounding. Trimming always leaves at least one vector. NaN counts as plus infinity.
     """
     cut = min(byzantine, (len(vectors) - 1) // 2)
     if cut <= 0:
@@ -187,7 +186,7 @@ def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
 
 
 def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds: int = CLIP_ROUNDS) -> np.ndarray:
-    """The centre moves to the mean of the vectors, each clipped to `radius` around the centre; `rounds` times.
+    """Centred clipping: `rounds` times, move the centre to the mean of the vectors clipped to `radius` around it.
 
     A vector moves the result by at most radius / n in each round. One that is not finite counts as the centre.
 
@@ -206,10 +205,10 @@ def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds
 
 
 def norm(values: np.ndarray) -> float:
-    """The Euclidean norm; infinity, or NaN, where any value is not finite, and only there.
+    """Return the Euclidean norm, which is infinite or NaN if and only if a value is.
 
-    One pass over memory: the squares of values that are not finite are not finite, and neither is their sum. Only where
-    the sum overflows, a second pass tells large finite values from infinite ones.
+    It usually takes one pass over memory. Only if the sum of squares is not finite does a second pass distinguish large
+    finite values from non-finite ones.
 
     Args:
         values: float32 (size,).
@@ -225,7 +224,7 @@ def norm(values: np.ndarray) -> float:
 
 
 def distance(values: np.ndarray, other: np.ndarray) -> float:
-    """The norm of the difference of two vectors, float32 (size,) each; as `norm` where it is not finite."""
+    """Return the norm of the difference of two float32 (size,) vectors; non-finite values behave as in `norm`."""
     total = _sum_of_squares(lambda here: values[here] - other[here], values.size)
     return math.sqrt(total) if math.isfinite(total) else norm(minus(values, other))
 
@@ -249,7 +248,7 @@ def _sum_of_squares(of_slice: Callable[[slice], np.ndarray], size: int) -> float
 
 
 def _cut(vectors: list[np.ndarray], norms: list[float], most: float) -> list[np.ndarray]:
-    """Every vector clipped to the norm `most`; a vector with a smaller norm is returned itself."""
+    """Clip every vector to the norm `most`. A vector with a smaller norm is returned without a copy."""
     found = []
     for vector, its_norm in zip(vectors, norms, strict=True):
         if not math.isfinite(its_norm):
@@ -261,12 +260,12 @@ def _cut(vectors: list[np.ndarray], norms: list[float], most: float) -> list[np.
 
 
 def _middle(norms: list[float]) -> float:
-    """The lower median: with half of them bad, or fewer, no larger than an honest one. NaN counts as infinite."""
+    """Return the lower median, which is at most an honest norm if at most half are bad. NaN counts as infinite."""
     return sorted(its_norm if math.isfinite(its_norm) else math.inf for its_norm in norms)[(len(norms) - 1) // 2]
 
 
 def _of_sorted(vectors: list[np.ndarray], reduce: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """A rule per coordinate; `reduce` makes float32 (block,) of the sorted values, float32 (vectors, block)."""
+    """Apply a coordinate-wise rule. `reduce` maps sorted float32 (vectors, block) values to float32 (block,)."""
     found = np.empty_like(vectors[0])
 
     def work(here: slice) -> None:
@@ -278,10 +277,10 @@ def _of_sorted(vectors: list[np.ndarray], reduce: Callable[[np.ndarray], np.ndar
 
 
 def _sorted_blocks(vectors: list[np.ndarray]) -> Iterator[tuple[slice, np.ndarray]]:
-    """Block by block the vectors' values, sorted per coordinate: the slice, and float32 (vectors, block), reused.
+    """Yield each block's slice and its values sorted per coordinate, in a reused float32 (vectors, block) array.
 
-    By compare-and-exchange of whole rows (an odd-even transposition network): for 3 to 16 vectors 2 to 30 times
-    as fast as numpy's sort along the first axis, which sorts one coordinate at a time.
+    Sorts by compare-and-exchange of whole rows (an odd-even transposition network). For 3 to 16 vectors this is 2 to 30
+    times faster than numpy's sort along the first axis, which sorts one coordinate at a time.
     """
     count, size = len(vectors), vectors[0].size
     block = np.empty((count, min(BLOCK_VALUES, size)), dtype=np.float32)

@@ -1,22 +1,23 @@
-"""The screen: which contributions are used. It refuses those not finite, too large, or of a banned sender.
+"""The update filter, which rejects contributions that are non-finite, too large, or from a banned sender.
 
-The norm gate: a contribution whose norm is more than `factor` times the running median of the accepted norms of its
-part is left out, once `KNOWN` norms are known. The scale may change for all workers at once (a loss that bursts, a
-part that was silent); then the running median is wrong. So the gate compares with the median norm of the other senders
-as well, and takes the larger of the two. A norm of zero enters neither median.
+The norm gate rejects a contribution whose norm exceeds `factor` times the running median of its part's accepted norms,
+once `KNOWN` norms have been seen. The scale can change for all workers at once (a loss spike, a part that was zero),
+which makes the running median wrong. The gate therefore also computes the median norm of the other senders, and uses
+the larger of the two. Zero norms are excluded from both medians.
 
-Where the norms of honest senders differ by orders of magnitude, `factor` medians are usual. There the bound is the
-median ratio of a norm to the middle one of its round, to the power `SPREADS`: four standard deviations of a log-normal
-spread. A trend of all norms is no spread, and fewer than half of the senders move no median out of the honest ones.
+If honest norms differ by orders of magnitude, `factor` medians is too tight. The factor is then the median ratio
+between a norm and its round's median norm, raised to the power `SPREADS`: four standard deviations of a log-normal
+distribution. A common trend does not count as spread, and fewer than half of the senders cannot move a median outside
+the honest range.
 
-An offence of a sender is a contribution that was gated or not finite. An offence is forgiven for every `FORGIVING`
-contributions that could be used, so an honest worker with a burst of its loss now and then stays. A sender with
-`most_offences` that are not forgiven is banned for the rest of this incarnation: its contributions are not used any
-more. It is still awaited, so the bound holds. A message that was refused is an offence as well, but only this worker
-may have seen it. Where all workers have to decide alike, it is shown in the statistics and does not ban.
+A gated or non-finite contribution is a violation by its sender. One violation is forgiven for every `FORGIVING`
+accepted contributions, so an honest worker with occasional loss spikes is not banned. A sender with `most_offences`
+unforgiven violations is banned for the rest of its incarnation: its contributions are ignored, but it is still waited
+for, so the staleness bound holds. An invalid message is a violation too, but other workers may not have seen it. If all
+workers must decide identically, it appears in the statistics but does not count towards a ban.
 
-What always holds: where all workers screen the same terms in the same order, they decide alike, if they began
-with the same state (`state`, which travels to a joiner and into checkpoints).
+Invariant: workers that filter the same contributions in the same order decide identically, provided that they started
+from the same `state`, which is sent to joining workers and saved in checkpoints.
 """
 
 from __future__ import annotations
@@ -37,24 +38,26 @@ FORGIVING = 20
 SPREADS = 6
 # Before `KNOWN` norms are known, an early gate is this many times wider.
 EARLY = 5
-# A larger ratio is as good as infinite.
+# Ratios are clamped to this value.
 LARGEST_RATIO = 1e6
 MOST = float(np.finfo(np.float32).max)
 
 
 class Screen:
-    """The gate and the offences of one worker. Used by one thread, but for `note_refused`.
+    """One worker's norm gate and violation counts. Only `note_refused` is thread-safe.
 
     Args:
-        worker: our number.
-        factor: how many running medians a norm may reach; 0 for no gate.
-        most_offences: with how many offences, not forgiven, a sender is banned; 0 for never.
-        is_alike: whether all workers screen the same terms, ours included; else each screens its peers' as they come.
-        log: called with one line for a person.
-        gates_early: whether the other senders' norms alone are enough for a gate; for runs of few, long rounds.
+        worker: this worker's number.
+        factor: the limit of a norm, in running medians; 0 disables the gate.
+        most_offences: the number of unforgiven violations that bans a sender; 0 for never.
+        is_alike: whether all workers filter the same contributions, including their own. Otherwise each filters its
+            peers' contributions on arrival.
+        log: receives each log line.
+        gates_early: whether to gate from the other senders' norms alone before there is a running median; for runs with
+            few, long rounds.
 
     Attributes:
-        counts: contributions that were left out, by reason.
+        counts: the rejected contributions, by reason.
     """
 
     def __init__(
@@ -70,17 +73,17 @@ class Screen:
         self.counts: Counter[str] = Counter()
         self._worker, self._factor, self._most, self._is_alike, self._log = worker, factor, most_offences, is_alike, log
         self._windows: dict[Slice, deque[float]] = {}
-        # How many times the middle norm of its round an accepted norm was, or the other way round.
+        # The ratio, at least 1, between each accepted norm and the median norm of its round.
         self._ratios: deque[float] = deque(maxlen=WINDOW)
-        # Per part the newest norm of each sender; only where the terms do not come all at once.
+        # By part: each sender's latest norm. Used only if contributions arrive separately.
         self._newest: dict[Slice, dict[int, float]] = {}
-        # Of each sender; an offence counts FORGIVING, and each contribution that could be used takes one away.
+        # By sender. A violation adds FORGIVING, and each accepted contribution subtracts one.
         self._offences: Counter[int] = Counter()
         self._incarnations: dict[int, str] = {}
         self._refused: deque[tuple[int, str]] = deque()
-        # The same for refused messages that only we may have seen, where all workers have to decide alike.
+        # The same for invalid messages, kept apart if all workers must decide identically.
         self._malformed: Counter[int] = Counter()
-        # The parts in force; empty until `reschedule`.
+        # The current parts; empty until `reschedule`.
         self._parts: frozenset[Slice] = frozenset()
 
     @property
@@ -88,11 +91,11 @@ class Screen:
         return self._factor > 0
 
     def usable(self, part: Slice, terms: Sequence[Received], is_gated: bool = True) -> set[int]:
-        """The senders whose contribution to a part may be used.
+        """Return the senders whose contribution to a part is accepted.
 
         Args:
-            terms: at most one of a sender, in worker order; their norms have been measured.
-            is_gated: whether the gate compares the norms; else they only have to be finite.
+            terms: at most one per sender, in worker order, with their norms measured.
+            is_gated: whether to apply the norm gate; if false, the norms only have to be finite.
         """
         self._take_refused()
         norms: dict[int, float] = {}
@@ -132,27 +135,27 @@ class Screen:
         return self._limit(self._usual(part), self._allowance(), sender, self._newest.get(part, {}))
 
     def note_own(self, part: Slice, norm: float) -> None:
-        """Note the norm of our own contribution for the gate; where it is not screened with the others'."""
+        """Record the norm of this worker's own contribution, if it is not filtered along with the others."""
         if self.is_gating and math.isfinite(norm):
             self._newest.setdefault(part, {})[self._worker] = norm
             self._note(part, norm)
 
     def reschedule(self, schedule: Schedule) -> None:
-        """The parts are others from now on; former ones are forgotten, because a joiner does not know them."""
+        """Switch to new parts. The history of the old ones is dropped, because a joining worker would lack it."""
         self._parts = frozenset(schedule.slices)
         self._windows = {part: window for part, window in self._windows.items() if part in self._parts}
 
     def note_refused(self, sender: int, incarnation: str) -> None:
-        """Note a message of a sender that did not fit; from any thread."""
+        """Record an invalid message from a sender. Thread-safe."""
         self._refused.append((sender, incarnation))
 
     def _usual(self, part: Slice) -> float:
-        """The running median of a part's accepted norms; 0 where too few are known."""
+        """Return the running median of a part's accepted norms; 0 if too few are known."""
         window = sorted(self._windows.get(part, ()))
         return window[len(window) // 2] if len(window) >= KNOWN else 0.0
 
     def _allowance(self) -> float:
-        """How many times the usual norm may be reached."""
+        """Return the limit as a multiple of the typical norm."""
         ratios = sorted(self._ratios)
         return max(self._factor, ratios[len(ratios) // 2] ** SPREADS) if len(ratios) >= KNOWN else self._factor
 
@@ -166,7 +169,7 @@ class Screen:
         return allowance * max(usual, witness)
 
     def _note(self, part: Slice, norm: float) -> None:
-        # As float32, as `state` writes it, so that a worker that loads the state decides alike.
+        # Round to float32, as `state` does, so that a worker that loads the state decides identically.
         norm = float(np.float32(min(norm, MOST)))
         if norm > 0 and (not self._parts or part in self._parts):
             self._windows.setdefault(part, deque(maxlen=WINDOW)).append(norm)
@@ -176,7 +179,7 @@ class Screen:
             ratio = max(norm / middle, middle / norm)
             self._ratios.append(float(np.float32(min(ratio, LARGEST_RATIO))))
 
-    # --- offences -----------------------------------------------------------------------------
+    # --- violations ---------------------------------------------------------------------------
 
     def _take_refused(self) -> None:
         while self._refused:
@@ -188,7 +191,7 @@ class Screen:
                 self._note_offence(sender)
 
     def _meet(self, sender: int, incarnation: str) -> None:
-        """Note the sender's incarnation; a sender that was started again begins with no offences."""
+        """Record the sender's incarnation. A restart clears its violations."""
         if not incarnation:
             return
         if self._incarnations.get(sender, incarnation) != incarnation:
@@ -201,7 +204,7 @@ class Screen:
         return 0 < self._most <= math.ceil(self._offences[sender] / FORGIVING)
 
     def _forgive(self, senders: Iterable[int]) -> None:
-        """Note that a contribution of each of these senders could be used."""
+        """Credit each of these senders with an accepted contribution."""
         for sender in senders:
             for counts in (self._offences, self._malformed):
                 if counts[sender]:
@@ -219,7 +222,7 @@ class Screen:
             )
 
     def stats(self) -> dict[str, Any]:
-        """For stats.jsonl: the offences by worker that are not forgiven, and the banned workers."""
+        """Return the unforgiven violations by worker, and the banned workers, for stats.jsonl."""
         offences = self._offences + self._malformed
         offenders = {sender: math.ceil(count / FORGIVING) for sender, count in sorted(offences.items())}
         banned = [sender for sender in offenders if self.is_banned(sender)]
@@ -228,13 +231,13 @@ class Screen:
     # --- state --------------------------------------------------------------------------------
 
     def sizes(self, schedule: Schedule, choices: tuple[int, ...]) -> dict[str, int]:
-        """Number of values of the vectors of `state` by name, where the number of parts may be one of the choices."""
+        """Return the sizes of the vectors of `state` by name, large enough for any number of parts in `choices`."""
         if not self.is_gating:
             return {}
         return {"norms": WINDOW * max((schedule.parts, *choices)), "norm_ratios": WINDOW}
 
     def state(self, schedule: Schedule, choices: tuple[int, ...]) -> tuple[dict[str, np.ndarray], list[list[Any]]]:
-        """The accepted norms of the schedule's parts, `WINDOW` each, filled up with zeros; and everyone's offences."""
+        """Return each part's accepted norms, zero-padded to `WINDOW`, and all senders' violations."""
         arrays = {name: np.zeros(size, np.float32) for name, size in self.sizes(schedule, choices).items()}
         if self.is_gating:
             for row, part in zip(arrays["norms"].reshape(-1, WINDOW), schedule.slices, strict=False):
@@ -249,17 +252,17 @@ class Screen:
         return arrays, offences
 
     def load_state(self, schedule: Schedule, arrays: dict[str, np.ndarray], offences: list[list[Any]]) -> None:
-        """The inverse of `state`, from us or another worker. Our own offences are dropped: this is a new incarnation.
+        """Load this or another worker's `state`. This worker's own violations are dropped: it is a new incarnation.
 
         Raises:
-            ValueError, TypeError: the state does not fit.
+            ValueError, TypeError: the state is invalid.
         """
         if "norms" in arrays:
             self._windows = {
                 part: deque((float(norm) for norm in row if norm > 0), maxlen=WINDOW)
                 for row, part in zip(arrays["norms"].reshape(-1, WINDOW), schedule.slices, strict=False)
             }
-        # States of earlier releases have none.
+        # States from earlier releases have no ratios.
         self._ratios = deque((float(ratio) for ratio in arrays.get("norm_ratios", ()) if ratio), maxlen=WINDOW)
         found = {
             int(sender): (str(incarnation), round(count * FORGIVING))
@@ -271,6 +274,6 @@ class Screen:
 
 
 def _middle(norms: list[float]) -> float:
-    """The lower median: no larger than an honest sender's norm while fewer than half are bad; 0 where there is none."""
+    """Return the lower median of the positive norms, or 0. It is at most an honest norm if fewer than half are bad."""
     others = sorted(norm for norm in norms if norm > 0)
     return others[(len(others) - 1) // 2] if others else 0.0

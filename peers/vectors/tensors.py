@@ -1,7 +1,7 @@
-"""The tensors of a network as one flat float32 vector, and back into the same tensors.
+"""Copies a network's tensors into one flat float32 vector, and back.
 
-Nothing here imports torch: the tensors' own methods do all the work. A tensor may be on any device and of any floating
-type. New values are written in place, so that parameters and the state of an optimiser stay the same objects.
+This module does not import torch; it only calls the tensors' methods. A tensor may be on any device and have any
+floating-point dtype. Values are written in place, so parameters and optimiser state remain the same objects.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from peers.errors import SetupError
 
 
 class Tensors:
-    """The floating-point tensors of a network, or of a collection. Whole numbers, such as counts of batches, stay.
+    """The floating-point tensors of a network or collection. Integer tensors, such as batch counts, are skipped.
 
     Args:
-        module: a `torch.nn.Module`, whose parameters and saved buffers count, or a list or dict of tensors.
+        module: a `torch.nn.Module`, whose parameters and persistent buffers are used, or a list or dict of tensors.
 
     Attributes:
         values: float32 (size,), as `read` and `write` have left them.
 
     Raises:
-        SetupError: there is nothing to average, or a tensor has no average.
+        SetupError: there is nothing to average, or a tensor cannot be averaged.
     """
 
     def __init__(self, module: Any):
@@ -35,7 +35,7 @@ class Tensors:
             raise SetupError(
                 f"`module` has to be a torch.nn.Module, or a list or dict of tensors; it is of type {kind}"
             )
-        # `net.parameters()` can be read only once.
+        # `net.parameters()` is an iterator, and can be read only once.
         self._module: Any = module if is_kept else list(module)
         tensors = self._tensors()
         sizes = [tensor.numel() for tensor in tensors.values()]
@@ -55,23 +55,23 @@ class Tensors:
                 )
 
     def __str__(self) -> str:
-        """A description that is equal where names and shapes are."""
+        """Return a description that is equal for equal names and shapes."""
         shapes = [(name, tuple(part.shape)) for name, part in self._parts.items()]
         checksum = hashlib.sha256(repr(shapes).encode()).hexdigest()[:8]
         return f"{self.values.size:,} values in {len(shapes)} tensors (checksum of names and shapes {checksum})"
 
     def read(self) -> np.ndarray:
-        """The values of now, in the same array each time.
+        """Copy the current values into `values`, and return that array.
 
         Raises:
-            SetupError: a tensor has another shape than at first.
+            SetupError: a tensor's shape has changed.
         """
         for name, tensor in self._checked().items():
             self._parts[name].copy_(tensor)
         return self.values
 
     def write(self, values: np.ndarray) -> None:
-        """Put float32 (size,) into the tensors, each rounded to its own type. Raises as `read`."""
+        """Copy float32 (size,) into the tensors, rounding to each dtype. Raises the same errors as `read`."""
         np.copyto(self.values, values)
         for name, tensor in self._checked().items():
             tensor.copy_(self._parts[name])
@@ -88,13 +88,13 @@ class Tensors:
         return tensors
 
     def _tensors(self) -> dict[str, Any]:
-        """The floating-point tensors by name, detached; one with several names has its first.
+        """Return the detached floating-point tensors by name. A shared tensor appears under its first name.
 
-        They are looked up each time: a module that moves to another device, or to another type, gets new buffers.
+        They are looked up on every call, because moving a module to another device or dtype replaces its buffers.
         """
         module = self._module
         if _is_module(module):
-            # A module may save other things as well.
+            # A state dict may also hold values that are not tensors.
             named = {name: one for name, one in module.state_dict(keep_vars=True).items() if _is_tensor(one)}
         elif isinstance(module, Mapping):
             named = {str(name): one for name, one in module.items()}
@@ -110,7 +110,7 @@ class Tensors:
 
 
 def _check(name: str, tensor: Any) -> None:
-    """Refuse what is no tensor, and a tensor without values or of complex numbers. Raises SetupError."""
+    """Raise SetupError for a non-tensor, an unmaterialised tensor, or a complex tensor."""
     if not _is_tensor(tensor):
         raise SetupError(
             f"`module`: {name} is not a tensor but of type {type(tensor).__name__}; give arrays as `values`"

@@ -1,7 +1,7 @@
-"""Turns: where many workers are threads of one process, one thread at a time works on vectors.
+"""An optional process-wide lock that serialises vector work when many workers are threads of one process.
 
-Python's lock passes to another thread at each call of numpy. With dozens of threads that are ready to go on, a process
-spends much of its time on that alone.
+The GIL changes hands at every numpy call. With dozens of runnable threads, a process spends much of its time on these
+switches.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any
 
 
 class Turns:
-    """A context for work on vectors that waits for nothing; until `begin` every thread works whenever it can."""
+    """A context manager for non-blocking vector work. It does nothing until `begin` is called."""
 
     def __init__(self) -> None:
         self._turn: AbstractContextManager[Any] = contextlib.nullcontext()
 
     def begin(self) -> None:
-        """From now on the threads take turns; to be called before there are any."""
+        """Enable the lock. Call this before starting any threads."""
         self._turn = threading.RLock()
 
     def __enter__(self) -> None:
@@ -29,5 +29,5 @@ class Turns:
         self._turn.__exit__(None, None, None)
 
 
-# Of this process.
+# The instance for this process.
 TURNS = Turns()

@@ -1,1 +1,1 @@
-"""The wire, pure: headers, layouts, encoding and assembling. Patterns and modes hand in their kinds of messages."""
+"""The wire format: headers, layouts, encoding and assembly. No I/O; patterns and modes define the message kinds."""

@@ -1,6 +1,6 @@
-"""From entries to whole messages: one sender's entries come in order, so there is at most one unfinished message.
+"""Assembles entries into messages. A sender's entries arrive in order, so at most one message is incomplete.
 
-A header is accepted only if the layout allows its values, and memory is allocated for nothing else.
+Memory is allocated only for a header whose values the layout allows.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from peers.wire.layout import Layout
 
 
 class Assembler:
-    """Puts the entries of one stream of one sender together. Pure; entries come in order.
+    """Assembles the entries of one sender's stream, which must be fed in order. No I/O.
 
     Args:
-        layout: the agreement of all workers.
+        layout: the message layout that all workers share.
         buffers: the buffer pool for the arrays of messages.
     """
 
@@ -35,11 +35,11 @@ class Assembler:
         self._next = 0
 
     def feed(self, entry: Entry) -> Received | None:
-        """Take one entry; returns the message that the entry completes, else None.
+        """Add an entry, and return the message if this entry completes it.
 
         Raises:
-            MessageError: the entry does not fit; the unfinished message is dropped, except for an entry that changed on
-                its way (`is_damage`), which may come again.
+            MessageError: the entry is invalid. The incomplete message is dropped, unless the entry was corrupted in
+                transit (`is_damage`) and may be fed again.
         """
         try:
             return self._feed(entry)
@@ -86,7 +86,7 @@ class Assembler:
         try:
             header = decode_header(entry.header)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            # A ValueError too: text that is no UTF-8 raises UnicodeDecodeError.
+            # ValueError covers the UnicodeDecodeError of invalid UTF-8.
             raise MessageError("malformed", f"header: {error}") from None
         if header.v != VERSION:
             raise MessageError("version", f"protocol {header.v}, this is {VERSION}")
@@ -103,7 +103,7 @@ class Assembler:
     def _begin(self, entry: Entry, header: Header) -> None:
         whole, usual = Slice(header.a, header.b), self._kinds.vectors[header.k]
         codec = next((codec for codec in usual if codec.name == header.c), None)
-        # The layout has checked the slice before anything of its size is computed or allocated.
+        # The layout validates the slice before anything of that size is computed or allocated.
         pieces = list(codec.pieces(whole)) if codec and self._layout.allows(header.k, header.r, whole) else []
         if codec is None or not pieces or header.n != len(pieces):
             came = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n}"
@@ -119,6 +119,6 @@ class Assembler:
             whole,
             self._buffers.take(whole.size),
             extras=header.x,
-            # Another codec than the usual one means that the values are weights and no differences.
+            # A codec other than the default means that the values are weights, not differences.
             is_whole=codec.name != usual[0].name,
         )

@@ -1,6 +1,6 @@
-"""Messages to entries: a vector in chunks of at most 1 MiB of payload, each with a header; a small map as one entry.
+"""Encodes messages as entries: a vector as chunks of at most 1 MiB, each with a header, and a small map as one entry.
 
-A vector's entries are made one by one, so that one travels while the next is made.
+A vector's entries are generated lazily, so that one is sent while the next is encoded.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ def encode_vector(
     write: Write | None = None,
     extras: dict[str, float] | None = None,
 ) -> Iterator[tuple[bytes, Buffer]]:
-    """A vector message as (header, payload) entries, made one by one so that one travels while the next is made.
+    """Yield the (header, payload) entries of a vector message.
 
     Args:
         whole: the slice that the message covers.
         values: float32 (whole.size,); payloads may be views of them.
-        codec: one of the layout's for this kind; None for the usual one.
-        write: writes one chunk (its slice and its values) with the codec; for error feedback.
-        extras: small numbers for the first header.
+        codec: one of the layout's codecs for this kind; None for the default.
+        write: encodes one chunk, given its slice and values; for error feedback.
+        extras: scalars for the first header.
     """
     codec = codec or layout.carried.vectors[kind][0]
     pieces = list(codec.pieces(whole))
@@ -60,7 +60,7 @@ def encode_vector(
 
 
 def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any]) -> list[tuple[bytes, Buffer]]:
-    """A message that is a small map, as one entry.
+    """Encode a small map as one entry.
 
     Raises:
         ValueError: the map is larger than 64 KiB.
@@ -71,7 +71,7 @@ def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any])
 
 
 def read_back(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> np.ndarray:
-    """Our own entries as a reader decodes them, float32 (size,), for rules in which all workers apply the same."""
+    """Decode this worker's own entries into float32 (size,), for rules in which all workers apply the same values."""
     found = np.empty(size, dtype=np.float32)
     for piece, (_, payload) in zip(codec.pieces(Slice(0, size)), entries, strict=True):
         codec.at(piece).decode(payload, found[piece.start : piece.stop])
@@ -81,11 +81,11 @@ def read_back(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> n
 def encode_state(
     layout: WholeVectors, round: int, vectors: Mapping[str, np.ndarray], extras: Mapping[str, float]
 ) -> Iterator[tuple[bytes, Buffer]]:
-    """The entries of a state, made one by one.
+    """Yield the entries of a state.
 
     Args:
         vectors: float32 by name, of the layout's kinds and sizes.
-        extras: small numbers that go with them.
+        extras: scalars to send with them.
     """
     more: dict[str, float] | None = dict(extras)
     for name, vector in vectors.items():

@@ -31,7 +31,7 @@ def decode_fields(payload: Buffer) -> dict[str, Any]:
     """The inverse of `pack_fields`, with limits.
 
     Raises:
-        MessageError: the payload is no map of MessagePack with text keys, or too large.
+        MessageError: the payload is too large, or is not a MessagePack map with text keys.
     """
     if len(payload) > MAX_FIELDS_BYTES:
         raise MessageError("oversized", f"a map of {len(payload)} bytes")

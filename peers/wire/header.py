@@ -23,11 +23,11 @@ class Header(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_
         v: version of the protocol.
         k, r: kind of the message, and its round.
         i, n: number of this chunk, and of all chunks of the message.
-        a, b: first and past-last element of the slice that the message covers.
-        f: fingerprint of the workers' agreement, 8 bytes.
+        a, b: the half-open range of elements that the message covers.
+        f: the layout's fingerprint, 8 bytes.
         c: name of the codec.
-        x: small numbers, in the first chunk only. Of a part: `b` the checksum of the reference that the values differ
-            from, `p` the number of parts in force, `w` the number of parts that the sender proposes.
+        x: scalars, in the first chunk only. For a part: `b` is the checksum of its reference, `p` the current number of
+            parts, and `w` the number that the sender proposes.
         z: the checksum of the header's bytes before it, and then of the payload; it comes last.
     """
 
@@ -55,7 +55,7 @@ def encode_header(header: Header, payload: Buffer) -> bytes:
 
 
 def is_chunk(entry: Entry) -> bool:
-    """Whether an entry claims to be one of several of its message, which is then large. Nothing is verified."""
+    """Whether an entry claims to belong to a message with several chunks, and so is large. Nothing is verified."""
     try:
         return len(entry.header) <= MAX_HEADER_BYTES and decode_header(entry.header).n > 1
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -63,12 +63,12 @@ def is_chunk(entry: Entry) -> bool:
 
 
 def is_sound(entry: Entry) -> bool:
-    """Whether an entry bears the checksum of its own bytes, valid message or not: it came as it was sent."""
+    """Whether an entry matches its checksum, and so arrived intact, even if it is not a valid message."""
     packed = bytes(entry.header)
     return checksum(entry.payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big") == packed[-SUM_BYTES:]
 
 
 def is_whole(header: Header, packed: Buffer, payload: Buffer) -> bool:
-    """Whether no byte has changed since the checksum was made."""
+    """Whether a decoded header's checksum matches its bytes and the payload."""
     expected = checksum(payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big")
     return header.z == expected == packed[-SUM_BYTES:]

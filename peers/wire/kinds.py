@@ -1,11 +1,11 @@
-"""Kinds of messages. The wire has no list of kinds: each pattern, and each mode, hands in its own.
+"""Message kinds. The wire format has no fixed list: each pattern and mode defines its own.
 
-| handed in by       | kinds that carry a vector        | kinds that carry a small map |
+| defined by         | kinds that carry a vector        | kinds that carry a small map |
 | ------------------ | -------------------------------- | ---------------------------- |
 | `session.session`  |                                  | hello, goodbye               |
 | `exchange.layout`  | part, state                      | want, admit, stop            |
 | `rounds.layout`    |                                  | round_start, round_end       |
-| a mode of rounds   | result, batch, feedback, swap    | stop, want                   |
+| a mode with rounds | result, batch, feedback, swap    | stop, want                   |
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Kinds:
     """The kinds of messages of one run; every other kind is refused.
 
     Attributes:
-        vectors: the kinds that carry a vector, and the codecs that each may use, the usual one first.
+        vectors: the kinds that carry a vector, and the codecs that each may use, with the default first.
         maps: the kinds that carry a small map.
         measured: the kinds of vectors whose norm is measured by the thread that reads them.
     """

@@ -1,7 +1,7 @@
-"""The agreement of both sides of a message, so that a receiver knows each size before it allocates anything.
+"""The message layout that sender and receiver share, so that a receiver knows each size before it allocates.
 
-A vector travels in chunks of its codec's size. From the layout a receiver computes the slice, the number of chunks and
-the exact size of each payload that a header may announce; everything else is refused (`peers.wire.assembler`).
+A vector is sent in chunks of its codec's size. From the layout, a receiver computes the slice, number of chunks and
+exact payload sizes that a header may announce. Everything else is rejected (`peers.wire.assembler`).
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from peers.types import Slice
 from peers.wire.fields import MAX_FIELDS_BYTES
 from peers.wire.kinds import Kinds
 
-# The least payload that a read has room for: most maps are far smaller than the largest one.
+# The minimum payload size that reads are sized for. Most maps are far smaller than their limit.
 LEAST_PAYLOAD_BYTES = MAX_FIELDS_BYTES // 16
 
 
 class Layout(Protocol):
-    """The agreement of all workers of a run, without which they do not understand each other; one for each pattern."""
+    """The message layout that all workers of a run must share. Each pattern has an implementation."""
 
     @property
     def fingerprint(self) -> bytes:
-        """8 bytes over the vector layout and the settings that must agree."""
+        """An 8-byte hash of the vector layout and the settings that must agree."""
 
     @property
     def carried(self) -> Kinds:
@@ -36,18 +36,18 @@ class Layout(Protocol):
 
 
 def payloads_of(size: int, codec: Codec) -> list[int]:
-    """The bytes of the payloads of the entries that a vector of `size` values takes."""
+    """Return the payload size of each entry of a vector with `size` values."""
     return [codec.at(piece).encoded_bytes(piece.size) for piece in codec.pieces(Slice(0, size))]
 
 
 @dataclass(frozen=True)
 class WholeVectors:
-    """A layout in which each kind of vector is always whole, of one size and one codec; see `Layout`.
+    """A `Layout` in which each kind of vector is sent complete, with a fixed size and codec.
 
     Attributes:
-        fingerprint: 8 bytes over the vector layout and the settings that must agree.
-        kinds: for each kind of vector its number of values and its codec.
-        maps: the kinds of small maps that a mode has beside those of its pattern.
+        fingerprint: an 8-byte hash of the vector layout and the settings that must agree.
+        kinds: the size and codec of each kind of vector.
+        maps: the kinds of small maps that a mode adds to those of its pattern.
         common_maps: the kinds of small maps of the pattern.
     """
 

@@ -1,1 +1,1 @@
-"""The bus on Redis, the only room of peers that speaks it."""
+"""The Redis implementation of the bus."""

@@ -1,7 +1,7 @@
-"""The run's key on a bus: encrypts what this worker writes, and decrypts what the others write.
+"""Applies the run key: encrypts what this worker writes, and decrypts what the others write.
 
-Without a run key everything passes as it is, with one exception: an encrypted lease is refused, because its writer
-would refuse every entry of ours.
+Without a run key, values pass unchanged. The exception is an encrypted lease, which is rejected because its writer
+would reject all of this worker's entries.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ _lease_decoder = msgspec.msgpack.Decoder(Lease)
 
 
 class Authenticator:
-    """The cipher and the MACs of one worker's bus.
+    """The ciphers and MACs of one worker's bus.
 
     Args:
-        run_key: 32 bytes; None for neither.
+        run_key: 32 bytes; None disables encryption and MACs.
         keys: the Redis keys of the run.
-        log: called with one line for a person.
+        log: receives each log line.
 
     Attributes:
-        refusals: counts of refused leases, fields and entries.
-        strangers: workers whose lease was refused at the last look, and why.
+        refusals: counts the rejected leases, fields and entries.
+        strangers: the workers whose lease was rejected at the last poll, with the reason.
     """
 
     def __init__(self, run_key: bytes | None, keys: Keys, log: Callable[[str], None]):
@@ -41,7 +41,7 @@ class Authenticator:
         self._cipher: dict[str, Cipher] = {}
         self.refusals = Refusals(log)
         self.strangers: dict[int, str] = {}
-        # By worker the newest lease that was opened, as it was written: most looks find it again.
+        # The latest raw and decoded lease of each worker: most polls read the same value again.
         self._opened: dict[int, tuple[Any, Lease]] = {}
 
     def macs(self, key: str) -> Macs | None:
@@ -61,12 +61,12 @@ class Authenticator:
         return self._cipher[key]
 
     def mac_lease(self, lease: Lease) -> bytes:
-        """A lease as it is written: with a run key it is authenticated and encrypted, since it names its host."""
+        """Serialise a lease. With a run key it is encrypted, because it contains the host name."""
         value, cipher = _encode_lease(lease), self.cipher(self._keys.lease(lease.worker))
         return value if cipher is None else MARK + cipher.field("", value)
 
     def open_lease(self, worker: int, value: Any) -> Lease | None:
-        """A lease as its worker has written it; None if the value is no lease or does not open with our key."""
+        """Deserialise a lease; None if the value is invalid or fails authentication."""
         if worker in self._opened and self._opened[worker][0] == value:
             return self._opened[worker][1]
         inner = None if value is None else self._decrypted(worker, value)
@@ -85,7 +85,7 @@ class Authenticator:
         return lease
 
     def _decrypted(self, worker: int, value: bytes) -> bytes | None:
-        """The content of a lease; None if its writer has another run key than ours, or only one of us has a key."""
+        """Decrypt a lease; None if its writer has a different run key, or only one side has a key."""
         key = self._keys.lease(worker)
         cipher, macs = self.cipher(key), self.macs(key)
         if cipher is None or macs is None:
@@ -96,22 +96,22 @@ class Authenticator:
         return cipher.open_field("", value[len(MARK) :]) or macs.opened(value)
 
     def mac_value(self, key: str, value: bytes) -> bytes:
-        """A value that everyone may read, as it is written."""
+        """Add a MAC to a value that is not secret."""
         macs = self.macs(key)
         return value if macs is None else macs.with_mac(value)
 
     def encrypt_field(self, key: str, name: str, value: Buffer) -> Buffer:
-        """A field of a state as it is written."""
+        """Encrypt a field of a state hash; without a run key it is unchanged."""
         cipher = self.cipher(key)
         if cipher is not None:
             return cipher.field(name, value)
         return bytes(value) if isinstance(value, bytearray) else value
 
     def open_fields(self, peer: int, key: str, fields: dict[str, Any]) -> dict[str, bytes]:
-        """Fields of a peer's state.
+        """Decrypt fields of a peer's state hash.
 
         Raises:
-            MessageError: a field does not bear our MAC.
+            MessageError: a field fails authentication.
         """
         cipher = self.cipher(key)
         if cipher is None:

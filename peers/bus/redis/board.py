@@ -1,13 +1,15 @@
-"""Boards on Redis Streams: the ids of their entries, and the reader of the boards on one server.
+"""Boards on Redis Streams: their entry IDs, and the reader of the boards on one server.
 
-A round is a run of entries with the ids `<round>-1`, `<round>-2`, ..., and then an empty one, its end, with the id
-`<round>-<END + count>`. So the ids alone show whether a round is whole, however it was written, trimmed or cut off.
-XREAD after the id `<low - 1>-<highest>` gives the first round from `low` on, or waits for it. For the newest of several
-rounds the reader first asks for the last entry of the board. That is an end, which has no payload, unless a round is
-being written at that moment.
+A round consists of entries with the IDs `<round>-1`, `<round>-2`, ..., followed by an empty end marker with the ID
+`<round>-<END + count>`. The IDs alone therefore show whether a round is complete, even after trimming or an interrupted
+write.
 
-What always holds: of a round that is not complete a reader keeps at most as many bytes as a state may have. A larger
-round is refused, and the rest of it is not read.
+XREAD after the ID `<low - 1>-<highest>` returns the first round from `low` on, or blocks for it. To find the latest of
+several rounds, the reader first requests the board's last entry. That is an end marker without payload, unless a round
+is being written at that moment.
+
+Invariant: a reader buffers at most the size of one state for an incomplete round. It rejects a larger round, and does
+not read the rest of it.
 """
 
 from __future__ import annotations
@@ -29,19 +31,19 @@ from peers.bus.redis.resp import Connection, command
 from peers.types import Buffer, Entry, Posted, Sought
 from peers.wire.header import MAX_HEADER_BYTES
 
-# The mark of a round's end, and the room for the numbers of its entries.
+# The offset of a round's end marker. Entry numbers are smaller.
 END = 1 << 15
 MAX_ENTRIES = END - 1
 MAX_ROUND = 1 << 48
-# How many rounds that are not complete are passed over in the search for the newest one that is.
+# How many incomplete rounds the search for the latest complete one may skip.
 CHOICES = 16
 
 
 def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tuple[int, bytes, Buffer]]:
-    """Number, header and payload of each entry that a board takes for this round, the end included.
+    """Yield the number, header and payload of each entry of a round, and then its end marker.
 
     Raises:
-        ValueError: the round has more entries than ids, or is outside 0..2**48.
+        ValueError: the round has too many entries, or its number is outside 0..2**48.
     """
     if not 0 <= round < MAX_ROUND:
         raise ValueError(f"round {round} of a board")
@@ -54,11 +56,11 @@ def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tu
 
 
 class Bounds(NamedTuple):
-    """The largest round that a worker of the run posts.
+    """Size limits for one round of a board.
 
     Attributes:
-        entries: how many it has.
-        entry_bytes: the largest payload of one.
+        entries: the number of entries.
+        entry_bytes: the payload of one entry.
         round_bytes: all headers and payloads together.
     """
 
@@ -67,7 +69,7 @@ class Bounds(NamedTuple):
     round_bytes: float = math.inf
 
     def allow(self, entries: list[Entry], round_bytes: int) -> bool:
-        """Whether a round may have these entries; all but the last one have been looked at before."""
+        """Whether these entries are within the limits. All but the last one have been checked before."""
         newest = entries[-1]
         entry_bytes = len(newest.header) + len(newest.payload)
         is_small = entry_bytes <= MAX_HEADER_BYTES + self.entry_bytes and round_bytes <= self.round_bytes
@@ -75,19 +77,19 @@ class Bounds(NamedTuple):
 
 
 class Board:
-    """One board that is read: what is sought there, and the entries of the unfinished round.
+    """The read state of one board: the requested range, and the entries of the incomplete round.
 
     Args:
         key: the Redis key.
         peer: the worker that writes it.
-        sought: as of `peers.bus.door.Bus.look`.
-        authenticator: opens the entries, and counts the refused ones.
-        watch: of the reader.
+        sought: as in `peers.bus.door.Bus.look`.
+        authenticator: decrypts the entries, and counts the rejected ones.
+        watch: the reader's replay detector.
 
     Attributes:
-        after: the next XREAD asks for the entries after this id.
-        round, entries: the round that is being read, -1 for none yet; the entries are None where one is missing.
-        round_bytes: of all these entries.
+        after: the next XREAD requests the entries after this ID.
+        round, entries: the round being read (-1 before the first) and its entries (None if one is missing).
+        round_bytes: the total size of these entries.
     """
 
     __slots__ = ("peer", "sought", "after", "round", "entries", "round_bytes", "_cipher", "_refusals", "_watch")
@@ -104,16 +106,16 @@ class Board:
         self.after, self.round, self.entries = before(round), -1, None
 
     def seek(self, sought: Sought) -> None:
-        """Look for another range; a round in it of which a part has come is read to its end."""
+        """Change the requested range. A partly received round within the new range is kept."""
         self.sought = sought
         high = self.round if sought.high is None else sought.high
         if not self.entries or not sought.low <= self.round <= high:
             self.begin(sought.low)
 
     def take(self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, bounds: Bounds) -> Posted | None:
-        """Check and take the next entry; returns the round that is complete with it.
+        """Check and add the next entry, and return the round if this entry completes it.
 
-        A round beyond the bounds is returned at once, without entries.
+        A round that exceeds the bounds is returned immediately, without entries.
         """
         round, number = place_of(item_id)
         opened: tuple[Buffer, Buffer] | str = (header, payload) if number else "malformed"
@@ -152,27 +154,27 @@ class Board:
 
 
 def before(round: int) -> bytes:
-    """The id after which the entries of a round begin."""
+    """Return the ID that precedes all entries of a round."""
     return b"%d-18446744073709551615" % (round - 1) if round else b"0-0"
 
 
 def stamp(round: int, number: int) -> int:
-    """Round and number of an entry as one number below 2**64, for its cipher."""
+    """Pack a round and an entry number into the 64-bit number that the cipher authenticates."""
     return (round << 16) + number
 
 
 def place_of(item_id: bytes) -> tuple[int, int]:
-    """The round and the number of an entry; the number is 0 for an id that no worker writes. Raises ValueError."""
+    """Parse an ID into round and entry number; the number is 0 if the ID is out of range. Raises ValueError."""
     round, _, number = item_id.partition(b"-")
     found = int(round), int(number)
     return found if found[0] < MAX_ROUND and found[1] < 2 * END else (found[0], 0)
 
 
 def newest_round(sought: Sought, last_id: Callable[[bytes, bytes], bytes | None]) -> int | None:
-    """The newest round in the sought range whose end is on the board; None if there is none.
+    """Return the latest round in the requested range that has an end marker, or None.
 
     Args:
-        last_id: gives the id of the last entry between two ids, the higher one first; None if there is no entry.
+        last_id: returns the ID of the last entry between two IDs (the higher one first), or None.
     """
     low, last = b"%d-%d" % (sought.low, END), b"+" if sought.high is None else b"%d" % sought.high
     for _ in range(CHOICES):
@@ -184,18 +186,18 @@ def newest_round(sought: Sought, last_id: Callable[[bytes, bytes], bytes | None]
             return round
         if round <= sought.low:
             return None
-        # This round is still being written, or was cut off.
+        # This round is still being written, or its write was interrupted.
         last = b"%d" % (round - 1)
     return None
 
 
 class BoardReader:
-    """Looks at the boards on one server, over a connection of its own, which opens at the first look.
+    """Reads the boards on one server over a dedicated connection, which opens on first use.
 
     Args:
-        client: a client that has answered.
-        name: of the server, for errors.
-        busy, authenticator: as of `peers.bus.redis.client.Reader`.
+        client: a connected client.
+        name: the server's name, for error messages.
+        busy, authenticator: as in `peers.bus.redis.client.Reader`.
 
     Attributes:
         received_bytes: payload and header bytes so far.
@@ -208,7 +210,7 @@ class BoardReader:
         self._lock = threading.Lock()
         self._link: Connection | None = None
         self._boards: dict[bytes, Board] = {}
-        # Whether an answer has not been read, and what the question was, if for what is expected.
+        # Whether a reply is pending, and the request if it came from `expect`.
         self._is_asked = False
         self._expected: Mapping[str, tuple[int, Sought]] | None = None
 
@@ -222,8 +224,8 @@ class BoardReader:
         """See `peers.bus.door.Bus.look`.
 
         Args:
-            boards: peer and sought range by the board's key.
-            bounds: a larger round is refused, and comes without entries.
+            boards: the peer and requested range, by the board's key.
+            bounds: a larger round is returned without entries.
         """
         deadline = time.monotonic() + timeout_s
         with self._reading():
@@ -236,13 +238,13 @@ class BoardReader:
                 found, has_news = self._read(link, bounds)
                 if found or not left_s and not (has_news and reads_on) and not is_expected:
                     return found
-                # The time of the earlier question may have ended before the round came.
+                # The prefetch request may have timed out before the round was posted.
                 is_expected = False
 
     def expect(self, boards: Mapping[str, tuple[int, Sought]], bounds: Bounds) -> None:
-        """See `peers.bus.door.Bus.expect`; arguments as of `look`."""
+        """See `peers.bus.door.Bus.expect`. The arguments are those of `look`."""
         if self._link is None:
-            # A new connection takes longer than what this saves, and its server may be gone.
+            # Connecting takes longer than prefetching saves, and the server may be down.
             return
         with self._reading():
             self._ask(self._prepare(boards, bounds, is_new=True), bounds, BLOCK_S)
@@ -250,15 +252,15 @@ class BoardReader:
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
-        """A context for one thread; the errors in it are a BusError, after which the next look connects anew."""
+        """Hold the lock, and convert errors to BusError. After an error the next call reconnects."""
         with self._lock, asking(self._client, self.name, self.close):
             yield
 
     def _prepare(self, boards: Mapping[str, tuple[int, Sought]], bounds: Bounds, is_new: bool) -> Connection:
-        """Seek on these boards; returns the connection.
+        """Select these boards for reading, and return the connection.
 
         Args:
-            is_new: whether an answer that is still on its way is to another question.
+            is_new: whether a pending reply belongs to a different request.
         """
         self._boards = {key.encode(): self._board(key, *one) for key, one in boards.items()}
         self._expected = None
@@ -278,7 +280,7 @@ class BoardReader:
         return board
 
     def _choose(self, link: Connection) -> None:
-        """Begin each board with a range at its newest complete round there, if it has one."""
+        """Move each board that has a range of rounds to the latest complete round in it, if there is one."""
         for key, board in self._boards.items():
 
             def last_id(high: bytes, low: bytes, key: bytes = key) -> bytes | None:
@@ -295,7 +297,7 @@ class BoardReader:
                 board.begin(round)
 
     def _ask(self, link: Connection, bounds: Bounds, timeout_s: float) -> None:
-        """Send XREAD, which waits for an entry for `timeout_s`."""
+        """Send an XREAD that blocks for up to `timeout_s`."""
         count = max(2, REPLY_BYTES // bounds.entry_bytes)
         block = (b"BLOCK", b"%d" % max(1, int(1000 * min(timeout_s, BLOCK_S)))) if timeout_s > 0 else ()
         cursors = [board.after for board in self._boards.values()]
@@ -303,14 +305,14 @@ class BoardReader:
         self._is_asked = True
 
     def _read(self, link: Connection, bounds: Bounds) -> tuple[dict[int, Posted], bool]:
-        """Read an answer: the rounds that are complete with it, the newest of each peer; whether anything came."""
+        """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
         found: dict[int, Posted] = {}
         answer = answer_of(link)
         self._is_asked = False
         for key, items in answer or ():
             board = self._boards.get(bytes(key))
             if board is None:
-                # It was sought when the question was asked.
+                # This board was deselected after the request was sent.
                 continue
             for item_id, fields in items:
                 header, payload, count = read_fields(fields)
@@ -323,7 +325,7 @@ class BoardReader:
         return found, bool(answer)
 
     def close(self) -> None:
-        """Close the connection; the next look opens another."""
+        """Close the connection. The next `look` reconnects."""
         link, self._link, self._is_asked = self._link, None, False
         if link is not None:
             link.close()

@@ -1,15 +1,15 @@
-"""The bus on Redis Streams: a client for each server, and the parts of the door that read.
+"""The bus on Redis Streams: one client per server, and the dispatch to readers and the writer.
 
-Plain XREAD with private cursors: no consumer groups (every peer needs every message), no pub/sub (it
-forgets), no Lua. XADD and XREAD, which carry the vectors, go over connections of `peers.bus.redis.resp`, which copies
-nothing; every small command goes through redis-py.
+It uses plain XREAD with private cursors: no consumer groups (every peer needs every message), no pub/sub (it does not
+retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero-copy connections of
+`peers.bus.redis.resp`. All small commands use redis-py.
 
-| part of the door                  | where                          |
-| --------------------------------- | ------------------------------ |
-| publish, send, post, clear, state | `peers.bus.redis.writer`       |
-| claim, renew, tell, release       | `peers.bus.redis.own_lease`    |
-| the retries of both               | `peers.bus.redis.own_node`     |
-| follow, receive                   | `peers.bus.redis.client`       |
+| methods                           | module                           |
+| --------------------------------- | -------------------------------- |
+| publish, send, post, clear, state | `peers.bus.redis.writer`         |
+| claim, renew, tell, release       | `peers.bus.redis.own_lease`      |
+| the retries of both               | `peers.bus.redis.own_node`       |
+| follow, receive                   | `peers.bus.redis.client`         |
 | look, expect; fetch               | `peers.bus.redis.board`; `fetch` |
 """
 
@@ -42,25 +42,25 @@ from peers.types import Entry, Lease, Posted, Sought
 
 
 class RedisBus:
-    """One worker's door to everyone's Redis; see `peers.bus.door.Bus`.
+    """One worker's connections to all Redis nodes; implements `peers.bus.door.Bus`.
 
     Args:
         run: name of the run, part of every key.
-        worker: our number.
+        worker: this worker's number.
         urls: each worker's Redis, in worker order; several workers may share one.
-        incarnation: this incarnation of the worker; unique.
+        incarnation: a unique ID of this incarnation of the worker.
         peers: the workers that this one follows.
-        connect_timeout_s: how long an absent Redis is tried at the start.
-        patience_s: how long our own node may be away in the middle of a run before that is an error.
-        full_patience_s, may_take_over: how long our node may be full; see `peers.bus.door.Bus`.
-        log: called with one line for a person, for instance while retrying.
-        access: our credentials for every Redis, and the authority that we trust.
-        run_key: 32 bytes that all workers of the run have and nobody else. Entries and states are encrypted with it,
-            and leases get a MAC. None for neither.
-        admit: called with the URL of a node, its client, and whether it is our own node, as soon as it has answered;
-            raises SetupError where the node cannot serve the run.
-        later: workers that this one may follow later; their servers are not needed at the start.
-        needs_all: whether the servers of all `peers` must answer at the start.
+        connect_timeout_s: how long to retry an unreachable Redis at startup.
+        patience_s: how long to retry this worker's own node when it becomes unreachable during the run.
+        full_patience_s, may_take_over: how long to retry that node while it is full; see `peers.bus.door.Bus`.
+        log: receives each log line, such as those about retries.
+        access: the credentials for every Redis, and the trusted CA.
+        run_key: a 32-byte secret shared by the run's workers, which encrypts entries, states and leases. None disables
+            encryption.
+        admit: called with a node's URL, its client, and whether it is this worker's own, as soon as the node responds.
+            It raises SetupError if the node is unsuitable for the run.
+        later: workers that this one may follow later; their servers are not needed at startup.
+        needs_all: whether the servers of all `peers` must respond at startup.
     """
 
     def __init__(
@@ -88,19 +88,19 @@ class RedisBus:
         by_url: dict[str, list[int]] = {}
         for peer in (*peers, *later):
             far = RedisUrl.of(urls[peer]).far
-            # A peer that shares our node's Redis is as near as we are.
+            # A peer on this worker's own node is read through the local address too.
             by_url.setdefault(own.near if far == own.far else far, []).append(peer)
         at_once = [url for url, group in by_url.items() if not set(group) <= set(later)]
         self.servers = tuple(tuple(group) for group in by_url.values())
         deadline = time.monotonic() + connect_timeout_s
         self._may_look = not access.is_used_for(own.far)
-        # By it the other users of a server know our connections in CLIENT LIST.
+        # The name identifies this worker's connections in CLIENT LIST.
         name = client_name(run, worker) if self._may_look else ""
         (client,) = connect_all(
             [own.near], connect_timeout_s, log, access, lambda url, client: admit(urls[worker], client, True), name
         )
         try:
-            # Reading blocks, so each followed server has a client of its own, even our own node's.
+            # Reads block, so each followed server gets a separate client, even this worker's own node.
             connected = connect_all(
                 at_once,
                 max(0.0, deadline - time.monotonic()) if needs_all else 0.0,
@@ -118,7 +118,7 @@ class RedisBus:
         self._sightings = Sightings(
             self._keys, worker, incarnation, {k: RedisUrl.of(url).place for k, url in enumerate(urls)}, run_key
         )
-        # Our own node first.
+        # This worker's own node comes first.
         self._nodes = {own.far: client}
         self._nodes |= {url: client for url, client in zip(by_url, clients, strict=True) if url != own.near}
 
@@ -147,7 +147,7 @@ class RedisBus:
             for client, url in zip(clients, by_url, strict=True)
         ]
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
-        # The client and the name of the node of each worker whose mark and kept boards can be read.
+        # The client and node name for each worker whose finish mark and kept boards are readable.
         self._node_of = {peer: (reader.client, reader.name) for peer, reader in self._reader_of.items()}
         for mate in (number for number, url in enumerate(urls) if RedisUrl.of(url).far == own.far):
             self._node_of.setdefault(mate, (client, str(RedisUrl.of(own.near))))
@@ -158,7 +158,7 @@ class RedisBus:
         self._bounds = Bounds(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
-        # The bytes that came by a client: states, and the rounds of `fetch`.
+        # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes, self._counting = 0, threading.Lock()
 
     @property
@@ -235,7 +235,7 @@ class RedisBus:
         notes = {}
         for worker, value in values.items():
             cipher = self._authenticator.cipher(self._keys.finished(worker)) if value else None
-            # A mark from before the run key was renewed does not open, which is no offence.
+            # A mark written under an earlier run key fails to decrypt, which is not a violation.
             if note := value if cipher is None else cipher.open_field("", value):
                 notes[worker] = note
         return notes

@@ -1,15 +1,15 @@
-"""Encryption: only the run's workers can read what they write to a Redis, or change it unseen. Pure.
+"""Authenticated encryption of everything that the run's workers write to Redis. No I/O.
 
-Header and payload of an entry, each field of a state, and leases are encrypted by AES-256-GCM. Each Redis key has its
-own key, made from the run's key. The Redis key contains the run, the worker, its incarnation and the stream, and the
-number of the entry, or the name of the field, is authenticated. So an entry opens in one place only: not under another
-number, from another worker, in another incarnation, stream or run. The server sees key names, sizes and numbers.
+The header and payload of an entry, each field of a state, and leases are encrypted with AES-256-GCM. Each Redis key has
+its own AES key, derived from the run key. The Redis key contains the run, worker, incarnation and stream, and the entry
+number or field name is authenticated as associated data. A ciphertext is therefore valid at one position only: not
+under another number, worker, incarnation, stream or run. The server sees key names, sizes and numbers.
 
-No nonce repeats: an entry has a count of its writer, who alone writes under the name of this incarnation. A field or a
-lease is written seldom, and has a random nonce.
+Nonces never repeat. An entry's nonce is a counter of its writer, which is the only writer of its incarnation's keys.
+Fields and leases are written rarely, and use random nonces.
 
-Encryption shows neither that a value is the newest in its place (an older value of the same field opens too), nor that
-no value is missing; missing entries show as gaps in the numbers.
+Encryption proves neither freshness (an older value of the same field also decrypts) nor completeness. Missing entries
+show as gaps in the numbers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from peers.types import Buffer
 
 NONCE_BYTES, TAG_BYTES = 12, 16
-# How many entries a `Watch` remembers; it forgets the oldest first.
+# How many recent entries a `Watch` remembers.
 REMEMBERED = 4096
 
 _NUMBER = struct.Struct(">Q")
@@ -35,10 +35,10 @@ _HEADER, _PAYLOAD = 0, 1
 
 
 class Cipher:
-    """Encrypts and decrypts what is under one Redis key. May be used by several threads.
+    """Encrypts and decrypts the values under one Redis key. Thread-safe.
 
     Args:
-        run_key: only the run's workers know it.
+        run_key: the secret shared by the run's workers.
         name: the Redis key.
     """
 
@@ -47,10 +47,10 @@ class Cipher:
         self._counts = itertools.count()
 
     def entry(self, number: int, header: Buffer, payload: Buffer) -> tuple[bytes, bytes, bytes]:
-        """Header and payload of a stream's entry as they travel, and the count that opens them.
+        """Return the encrypted header and payload of a stream entry, and the nonce counter.
 
         Args:
-            number: of the entry in its stream, below 2**64.
+            number: the entry's number in its stream, below 2**64.
         """
         count, place = next(self._counts), _NUMBER.pack(number)
         return (
@@ -60,7 +60,7 @@ class Cipher:
         )
 
     def open_entry(self, number: int, header: Buffer, payload: Buffer, count: Buffer) -> tuple[bytes, bytes] | None:
-        """Header and payload of the entry with that number; None if they were not encrypted for this place."""
+        """Decrypt an entry's header and payload; None if they were not encrypted for this stream and number."""
         place = _NUMBER.pack(number)
         try:
             (found,) = _NUMBER.unpack(count)
@@ -72,12 +72,12 @@ class Cipher:
             return None
 
     def field(self, name: str, value: Buffer) -> bytes:
-        """The value of a field as it is written."""
+        """Encrypt the value of a field, and prefix it with its nonce."""
         nonce = os.urandom(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, value, name.encode())
 
     def open_field(self, name: str, value: bytes) -> bytes | None:
-        """The value of that field; None if it was not encrypted for this place."""
+        """Decrypt the value of a field; None if it was not encrypted for this key and name."""
         try:
             return self._cipher.decrypt(value[:NONCE_BYTES], value[NONCE_BYTES:], name.encode())
         except (InvalidTag, ValueError):
@@ -85,7 +85,7 @@ class Cipher:
 
 
 class Watch:
-    """Opens the entries of one reader, and recognises an entry that it has opened before."""
+    """Decrypts the entries of one reader, and detects replays of entries that it has seen."""
 
     def __init__(self) -> None:
         self._seen: OrderedDict[bytes, tuple[Cipher, int]] = OrderedDict()
@@ -93,7 +93,7 @@ class Watch:
     def open(
         self, cipher: Cipher, number: int, header: Buffer, payload: Buffer, count: Buffer
     ) -> tuple[bytes, bytes] | str:
-        """Header and payload of an entry; or why it is refused: `replayed` if seen in another place, else `mac`."""
+        """Return the decrypted header and payload, or the reason for rejection: `replayed` or `mac`."""
         mark, opened = bytes(payload[-TAG_BYTES:]), cipher.open_entry(number, header, payload, count)
         if opened is not None:
             self._seen[mark] = cipher, number

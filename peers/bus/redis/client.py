@@ -1,8 +1,7 @@
-"""A node's Redis: its URL, a client that has answered, connections for vectors, and the reader of its streams.
+"""Clients and bulk connections for a node's Redis, and the reader of its streams.
 
-Every client option is set here, once, because redis-py's defaults changed from one major version
-to the next: RESP2, no retries inside the client, and a socket timeout on everything, longer than
-the second for which a read may block.
+All client options are set here explicitly, because redis-py's defaults differ between major versions: RESP2, no retries
+inside the client, and a socket timeout that exceeds the one second for which a read may block.
 """
 
 from __future__ import annotations
@@ -31,25 +30,26 @@ from peers.vectors.pool import POOL
 
 BLOCK_S = 1.0
 SOCKET_TIMEOUT_S = BLOCK_S + 3.0
-# The most bytes that an answer to XREAD holds, unless a single entry is larger: of a larger answer the processor's
-# cache would have lost the first entries when the last ones come.
+# The size limit of an XREAD reply, unless a single entry is larger. With a larger reply, the first entries would be
+# evicted from the CPU cache before the last ones arrive.
 REPLY_BYTES = 512 * 1024
 # The thread pool decrypts entries from this size on.
 POOLED_BYTES = 200 * 1024
 MAX_NUMBER = 2**64
-# Without it redis-py would send CLIENT SETINFO, which no user of ours needs; the name depends on redis-py's version.
+# Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
+# version of redis-py.
 _NAMELESS = (
     {"driver_info": None} if hasattr(redis.connection, "DriverInfo") else {"lib_name": None, "lib_version": None}
 )
 
-# A person does not count the seconds of a longer time.
+# Log lines describe a longer timeout as unlimited.
 LONG_S = 1e6
 
 
 def connect(
     url: str, timeout_s: float, log: Callable[[str], None] = lambda line: None, access: Access | None = None
 ) -> redis.Redis:
-    """A client that has answered PING. Raises as `connect_all`."""
+    """Return a client that has answered PING. Raises the same errors as `connect_all`."""
     return connect_all([url], timeout_s, log, access)[0]
 
 
@@ -62,20 +62,20 @@ def connect_all(
     name: str = "",
     needs_all: bool = True,
 ) -> list[redis.Redis]:
-    """A client for each URL that has answered PING; all are tried in turn, so none waits for the one before it.
+    """Return a client for each URL once it has answered PING. The servers are polled round-robin.
 
     Args:
-        timeout_s: how long absent servers are tried.
-        log: called with one line for a person, once for each server that is awaited.
-        access: our credentials, and the authority that we trust.
-        admit: called with each URL and its client as soon as that has answered.
-        name: of all connections of these clients in CLIENT LIST; empty for no name.
-        needs_all: whether a server that does not answer in time, or cannot serve, is an error; else it is one line, and
-            the client connects later.
+        timeout_s: how long to retry unreachable servers.
+        log: receives one line for each server that has to be waited for.
+        access: the credentials and the trusted CA.
+        admit: called with each URL and its client as soon as the server responds.
+        name: the name of these clients' connections in CLIENT LIST; empty for none.
+        needs_all: whether an unreachable or unsuitable server is an error. If false, it is logged, and the client
+            connects later.
 
     Raises:
-        SetupError: a file of `access` cannot be used, or an error of `admit`.
-        UnreachableError: no answer within `timeout_s`, or a cause that waiting does not change.
+        SetupError: a file of `access` cannot be used, or `admit` raised it.
+        UnreachableError: no response within `timeout_s`, or a failure that retrying cannot fix.
     """
     access, deadline = access or Access(), time.monotonic() + timeout_s
     clients: list[redis.Redis] = []
@@ -128,14 +128,14 @@ def connect_all(
 
 
 def _introduce(client: redis.Redis, name: str) -> None:
-    """Give the connections of a client, the later ones too, a name; a user without the right to CLIENT has none."""
+    """Name all present and future connections of a client, if its ACL user may run CLIENT."""
     with contextlib.suppress(redis.RedisError):
         client.client_setname(name)
         client.connection_pool.connection_kwargs["client_name"] = name
 
 
 def make_client(url: str, access: Access) -> redis.Redis:
-    """A client that connects at its first command. Raises SetupError where the URL or the access cannot be used."""
+    """Return a client that connects lazily. Raises SetupError if the URL or `access` is invalid."""
     try:
         return redis.Redis.from_url(
             RedisUrl.of(url).bare,
@@ -161,10 +161,10 @@ def disconnect(client: redis.Redis) -> None:
 
 @contextlib.contextmanager
 def asking(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """A context for questions to the server `name`: after a failure, a BusError, the next question connects anew.
+    """Convert failures of commands to the server `name` into BusError. The next command reconnects.
 
     Args:
-        hang_up: closes the connection of the questions where it is none of the client's own.
+        hang_up: closes the connection, if it does not belong to the client's pool.
     """
     try:
         yield
@@ -176,16 +176,16 @@ def asking(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda:
 
 
 def connect_anew(client: redis.Redis) -> None:
-    """Let the next question go over a new connection: after a failover the server's name is another's."""
+    """Drop the idle connections, because after a failover the host name resolves to another server."""
     client.connection_pool.disconnect(inuse_connections=False)
 
 
 def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
-    """The name and the version that our own node's server gives itself: every user has the right to HELLO.
+    """Return the name and version of this worker's own server. Uses HELLO, which every ACL user may run.
 
     Raises:
-        UnreachableError: the server does not answer now.
-        UnseenError: the server gives itself no version.
+        UnreachableError: the server does not respond.
+        UnseenError: the server reports no version.
     """
     client = connect(RedisUrl.of(url).near, 0.0, access=access)
     try:
@@ -203,16 +203,16 @@ def _word(value: Any) -> str:
 
 
 def open_link(client: redis.Redis, buffer_bytes: int, busy: Busy | None = None) -> Connection:
-    """A connection for `resp`: the client has connected it, authenticated it and set its options.
+    """Open a raw RESP connection with the client's address, credentials and socket options.
 
     Raises:
         redis.RedisError: the server accepts no connection.
     """
-    # Not by the pool's `make_connection`: the pool counts what it makes, up to 100, and this one never comes back.
+    # Bypass the pool's `make_connection`: it counts up to 100 connections, and this one is never returned.
     pool = client.connection_pool
     made = pool.connection_class(**pool.connection_kwargs)
     made.connect()
-    # From here on the socket is ours: redis-py's connection would close the socket with itself.
+    # Take ownership of the socket, which redis-py would otherwise close along with its connection.
     socket: Any = vars(made)["_sock"]
     vars(made)["_sock"] = None
     link: Any = TlsLink(socket) if isinstance(socket, ssl.SSLSocket) else socket
@@ -220,13 +220,13 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: Busy | None = None) 
 
 
 def open_reading_link(client: redis.Redis, entry_bytes: int, busy: Busy) -> Connection:
-    """As `open_link`, with room for an answer of entries of this size."""
+    """Like `open_link`, with a buffer sized for a reply of entries of `entry_bytes`."""
     room = max(64 * 1024, min(2 * REPLY_BYTES, 8 * entry_bytes), entry_bytes + 64 * 1024)
     return open_link(client, room, busy)
 
 
 def answer_of(link: Connection) -> Any:
-    """The next answer on a connection. Raises redis.ResponseError where the server refuses the command."""
+    """Read the next reply. Raises redis.ResponseError for an error reply."""
     answer = link.read()
     if isinstance(answer, ReplyError):
         raise redis.ResponseError(str(answer))
@@ -237,14 +237,14 @@ _BUFFERS = (bytes, memoryview)
 
 
 def _text(value: Buffer) -> bytes:
-    """The value as bytes; of a number, `bytes` would make that many zeros."""
+    """Convert a buffer to bytes. Rejects integers, which `bytes` would turn into that many zeros."""
     if not isinstance(value, _BUFFERS):
         raise TypeError(f"{type(value).__name__} where bytes should be")
     return bytes(value)
 
 
 def read_fields(fields: list[Any]) -> tuple[Buffer, Buffer, Buffer]:
-    """Header, payload and count of an entry; empty where a field is missing. Raises ValueError, TypeError."""
+    """Return an entry's header, payload and nonce counter, empty if missing. Raises ValueError, TypeError."""
     if len(fields) == 4 and fields[0] == b"h" and fields[2] == b"d":
         header, payload, count = fields[1], fields[3], b""
     else:
@@ -256,17 +256,17 @@ def read_fields(fields: list[Any]) -> tuple[Buffer, Buffer, Buffer]:
 
 
 def number_of(item_id: Any) -> int:
-    """The first part of a stream id, which is the sender's sequence number."""
+    """Return the first part of a stream ID, which is the sender's sequence number."""
     return int(item_id.partition(b"-")[0])
 
 
 class _Stream:
-    """One stream that is followed: its sender, and how far it has been read.
+    """One followed stream: its sender and the read position.
 
     Attributes:
-        after: number of the newest entry that was handed on.
-        cursor: the next XREAD asks for the entries after this one.
-        read: number of the newest entry that has come, handed on or not.
+        after: the number of the latest entry delivered to the caller.
+        cursor: the next XREAD requests the entries after this ID.
+        read: the number of the latest entry received, whether delivered or rejected.
         cipher: decrypts its entries; None without a run key.
     """
 
@@ -287,15 +287,15 @@ class _Stream:
 
 
 class Reader:
-    """Follows the streams on one server. Thread-safe; one thread at a time reads, over a connection of its own.
+    """Follows the streams on one server. Thread-safe; one thread at a time reads, over a dedicated connection.
 
-    The next answer is asked for before the last one is handed out: the server gathers it meanwhile.
+    Reads are pipelined: the next XREAD is sent before the previous entries are returned.
 
     Args:
-        client: a client that has answered; for the connection, and for the caller's own small questions.
-        name: of the server, for errors.
-        busy: is entered while an answer comes in.
-        authenticator: opens the entries, and counts the refused ones.
+        client: a connected client, used to open the connection and for the caller's small commands.
+        name: the server's name, for error messages.
+        busy: entered while a reply is arriving.
+        authenticator: decrypts the entries, and counts the rejected ones.
 
     Attributes:
         received_bytes: payload and header bytes so far.
@@ -308,15 +308,15 @@ class Reader:
         self._busy = busy
         self._reading, self._changing = threading.Lock(), threading.Lock()
         self._followed = threading.Event()
-        # By key. A new map each time other streams are followed, so an answer's map shows whether it is outdated.
+        # By key. `follow` replaces the dict, so its identity shows whether a pending reply is outdated.
         self._streams: dict[bytes, _Stream] = {}
         self._link: Connection | None = None
-        # The streams of the question whose answer has not been read, and the question up to the cursors.
+        # The streams of the pending request, and the cached request without its cursors.
         self._asked: dict[bytes, _Stream] | None = None
         self._question: tuple[object, bytes] = (None, b"")
 
     def follow(self, peer: int, incarnation: str, after: int, out: str, direct: str) -> None:
-        """Read a peer's outbox after entry number `after`, and its stream for us; replaces the ones followed before."""
+        """Follow a peer's outbox after entry `after`, and its direct stream. Replaces the peer's earlier streams."""
         with self._changing:
             others = {key: stream for key, stream in self._streams.items() if stream.peer != peer}
             for key, is_direct, first in ((out, False, after), (direct, True, 0)):
@@ -353,7 +353,7 @@ class Reader:
         with self._reading, asking(self.client, self.name, self._hang_up):
             streams = self._streams
             if self._asked is not None and self._asked is not streams:
-                # Other streams are followed by now, and the answer on its way is of the former ones.
+                # The followed streams have changed, so the pending reply is outdated.
                 self._hang_up()
             link = self._link
             if self._asked is None or link is None:
@@ -367,7 +367,7 @@ class Reader:
                 taken = POOL.map(lambda job: self._take(*job), jobs)
             else:
                 taken = [self._take(*job) for job in jobs]
-            # The cursors move only now: if a part of an answer is malformed, nothing of the answer is used.
+            # Advance the cursors only now, so that a partly malformed reply is discarded entirely.
             for stream, _, after, item_id in taken:
                 stream.after = after
                 if item_id:
@@ -377,14 +377,14 @@ class Reader:
             try:
                 self._ask(self._streams, timeout_ms, entry_bytes)
             except (OSError, redis.RedisError):
-                # The entries that have come are handed out; the next call opens another connection or raises.
+                # Return the entries already received; the next call reconnects or raises.
                 self._hang_up()
             return entries
 
     def read_again(self, entry: Entry) -> None:
         """Move a stream's cursor before an entry; see `peers.bus.door.Bus.read_again`."""
         with self._reading:
-            # The answer on its way belongs to a later cursor.
+            # The pending reply belongs to a later cursor.
             self._hang_up()
             for stream in self._streams.values():
                 whose = stream.peer, stream.incarnation, stream.is_direct
@@ -393,10 +393,10 @@ class Reader:
                     stream.move(b"%d-0" % stream.after)
 
     def _ask(self, streams: dict[bytes, _Stream], timeout_ms: int, entry_bytes: int) -> Connection:
-        """Send XREAD for the entries after the cursors; returns the connection on which the answer comes."""
+        """Send XREAD for the entries after the cursors, and return the connection."""
         if self._link is None:
             self._link = open_reading_link(self.client, entry_bytes, self._busy)
-        # The question is the same each time, except for the cursors.
+        # The request is the same each time, except for the cursors.
         what = (streams, timeout_ms, entry_bytes)
         if self._question[0] != what:
             # Of the two streams of a peer only its outbox has large entries.
@@ -408,10 +408,10 @@ class Reader:
         return self._link
 
     def _take(self, stream: _Stream, key: bytes, items: list[Any]) -> tuple[_Stream, list[Entry], int, Buffer]:
-        """A stream's entries without the refused ones, and the cursor behind all of them.
+        """Return the stream, its accepted entries, the last accepted number, and the last ID received.
 
         Raises:
-            ValueError, TypeError: the items are no answer of Redis.
+            ValueError, TypeError: the items are not a valid Redis reply.
             redis.RedisError: a gap could not be checked.
         """
         entries, after, item_id, before = [], stream.after, b"", stream.read
@@ -425,7 +425,7 @@ class Reader:
             if sequence != before + 1:
                 self._look_into(key, before, sequence)
                 if sequence == before and cipher is None and rest == b"0":
-                    # With a run key the entry is refused below, and the next one comes as it should.
+                    # With a run key the entry is rejected below, and reading continues with the next one.
                     raise ValueError("an entry with the number of the one before it")
             before = sequence
             if cipher is not None or rest != b"0":
@@ -435,19 +435,19 @@ class Reader:
                     self._authenticator.refusals.note(peer, opened, f"entry {sequence} of {stream.name}")
                     continue
                 header, payload = opened
-            # The header is small and is kept; the payload stays in the buffer into which the socket has written.
+            # Copy the small header. The payload stays in the receive buffer.
             entries.append(Entry(peer, incarnation, sequence, sequence == after + 1, bytes(header), payload, is_direct))
             after = sequence
         return stream, entries, after, item_id
 
     def _look_into(self, key: bytes, before: int, sequence: int) -> None:
-        """Check that there are no entries between these two: no checksum covers a number.
+        """Verify with the server that a gap in the sequence numbers is real, because no checksum covers them.
 
-        With a number that changed on its way, entries would be skipped, or awaited for ever.
+        A number corrupted in transit would make the reader skip entries, or wait forever.
 
         Raises:
-            ValueError: the number is another.
-            redis.RedisError: the server could not be asked.
+            ValueError: the number was corrupted.
+            redis.RedisError: the server could not be queried.
         """
         first = self.client.xrange(key, min=b"%d-0" % (before + 1), count=1)
         if sequence < before or first and sequence > number_of(first[0][0]):
@@ -456,10 +456,10 @@ class Reader:
     def _open(
         self, cipher: Cipher | None, number: int, is_next: bool, header: Buffer, payload: Buffer, count: Buffer
     ) -> tuple[Buffer, Buffer] | str:
-        """Header and payload of an entry, or why it is not handed on.
+        """Return an entry's decrypted header and payload, or the reason for rejecting it.
 
         Args:
-            is_next: whether a worker may have written the entry's id: its ids end with -0 and ascend.
+            is_next: whether the ID is valid: a worker's IDs ascend and end with -0.
         """
         if cipher is None:
             return "malformed"
@@ -472,12 +472,12 @@ class Reader:
             link.close()
 
     def rest(self) -> None:
-        """Close every connection until the next call; a thread that waits for an answer gets an error."""
+        """Close every connection until the next call. A thread that is blocked on a reply gets an error."""
         self._followed.set()
         self._hang_up()
         self.client.connection_pool.disconnect()
 
     def close(self) -> None:
-        """As `rest`, and close the client."""
+        """Close every connection and the client."""
         self.rest()
         disconnect(self.client)

@@ -1,11 +1,11 @@
-"""Why a Redis is silent, or refuses: the cause, its fix, and whether waiting helps.
+"""Diagnosis of an unreachable or refusing Redis: the cause, its fix, and whether retrying helps.
 
-Three sources tell: the server's own words, the error of the connection, and the bytes that the port sends. A client
-library only knows that bytes are no Redis. A second, plain connection shows which server sends them, and whether it
-expects TLS: then waiting is in vain, and a person gets the cause.
+There are three sources: the server's error reply, the connection error, and the bytes that the port sends. A client
+library only knows that a reply is not valid Redis. A second, plain connection shows which kind of server is listening
+and whether it expects TLS, so that the user gets the cause instead of futile retries.
 
-redis-py takes the code off an error (`OOM command not allowed` becomes `command not allowed`), and a pipeline puts the
-command before the error, with its raw bytes. A quote has the code again, and nothing but the server's words.
+redis-py strips the code from an error (`OOM command not allowed` becomes `command not allowed`), and a pipeline
+prefixes the error with the raw bytes of its command. `quote` restores the server's original text.
 """
 
 from __future__ import annotations
@@ -43,29 +43,29 @@ _CODES: dict[type, str] = {
     redis.exceptions.MasterDownError: "MASTERDOWN",
     redis.exceptions.ExecAbortError: "EXECABORT",
 }
-# The errors of reading an answer that no Redis gives.
+# The exceptions that parsing an invalid reply can raise.
 NONSENSE = (ValueError, TypeError, KeyError, IndexError, AttributeError)
 
-# How the name of each CA of a study begins.
+# The common prefix of the names of all study CAs.
 OUR_ISSUERS = "CN=degan "
 
 LOOK_S = 1.0
-# Two ends of a line, so that an HTTP server answers as well.
+# Two line endings, so that an HTTP server replies too.
 _ASKED = b"PING\r\n\r\n"
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 _GREETINGS = ((b"HTTP/", "an HTTP server"), (b"SSH-", "an SSH server"), (b"220", "a mail or FTP server"))
 
 
 class Cause(NamedTuple):
-    """The cause for which a Redis refuses, or does not answer.
+    """Why a Redis refuses a command or does not respond.
 
     Attributes:
-        seen: in words for a person.
-        fix: what the person has to do; in the tables below a template for `peers.wording`.
-        may_pass: whether it ends by itself, so that waiting helps at the start.
-        is_final: whether waiting is in vain even where the server has served this worker before. Other causes pass
-            there: a failover has made a replica of the server, or its disk is full.
-        code: for programs; see `PeersError.code`.
+        seen: the cause, for the user.
+        fix: what the user must do. In the tables below it is a template for `peers.wording`.
+        may_pass: whether the cause can be transient, so that retrying at startup helps.
+        is_final: whether retrying is futile even if the server has served this worker before. Other causes can clear in
+            mid-run, such as a demotion to replica by a failover, or a full disk.
+        code: see `PeersError.code`.
     """
 
     seen: str
@@ -75,11 +75,11 @@ class Cause(NamedTuple):
     code: str = "unreachable"
 
     def worded(self) -> Cause:
-        """A cause of the tables, with its fix in the words of the program."""
+        """Return this cause with its fix template filled in with the application's wording."""
         return self._replace(fix=fix_for(self.code, self.fix))
 
 
-# By a pattern of the server's words, in the order in which they are looked for.
+# Keyed by a regular expression over the server's error. The first match wins.
 COMPLAINTS = {
     "^DENIED|protected mode": Cause(
         "it is in protected mode: without a password it serves only its own host",
@@ -186,7 +186,7 @@ COMPLAINTS = {
 
 _NO_TLS = Cause("it does not speak TLS there", "{start_with_tls}, or write redis:// in {urls}", code="no_tls")
 _OTHER_CA = "{new_files}, all of one CA"
-# By a pattern of the error's types, numbers and words. Of an error of TLS OpenSSL's name of the alert is there.
+# Keyed by a regular expression over the error's type, errno name and text, including OpenSSL's alert name.
 SILENCES = {
     "CERTIFICATE_REQUIRED": Cause(
         "it requires a client certificate, and this worker has none",
@@ -225,7 +225,7 @@ SILENCES = {
         "no answer in time", "is the host up, does a firewall drop this port?", may_pass=True, code="timeout"
     ),
 }
-# By OpenSSL's number: why a server's certificate is refused.
+# Why a server's certificate is rejected, by OpenSSL's verification code.
 _CERTIFICATES = {
     9: "it is valid from a later time on, so the clock of this host, or of the one that made it, is wrong",
     10: "it has expired",
@@ -235,10 +235,10 @@ _CERTIFICATES = {
 
 
 def printable(text: str | bytes, most: int = 0) -> str:
-    """The text as one printable line, whatever a server or a peer has put into it.
+    """Sanitise untrusted text from a server or peer into one printable line.
 
     Args:
-        most: the number of characters that are kept; 0 for all.
+        most: the maximum length; 0 for no limit.
     """
     if isinstance(text, bytes):
         text = text.decode("utf-8", "replace")
@@ -247,7 +247,7 @@ def printable(text: str | bytes, most: int = 0) -> str:
 
 
 def quote(error: BaseException | str) -> str:
-    """The words of an error, its code first, as one short printable line."""
+    """Return the server's error text, starting with its code, as one short printable line."""
     text = str(error).rpartition(_PIPELINE)[2]
     code = getattr(error, "status_code", None) or _CODES.get(type(error), "")
     if code and code != "ERR" and not text.startswith(code):
@@ -256,13 +256,13 @@ def quote(error: BaseException | str) -> str:
 
 
 def complaint_of(error: BaseException | str) -> Cause | None:
-    """The known cause of a server's error; None for another error."""
+    """Return the cause of a server's error, or None if it is not in `COMPLAINTS`."""
     words = quote(error)
     return next((cause.worded() for pattern, cause in COMPLAINTS.items() if re.search(pattern, words)), None)
 
 
 def may_pass_in_a_run(error: redis.RedisError) -> bool:
-    """Whether to try again at a server that has served this worker before: its errors pass, but for a few."""
+    """Whether to retry after this error from a server that has already served this worker."""
     known = complaint_of(error)
     if known is not None:
         return not known.is_final
@@ -270,7 +270,7 @@ def may_pass_in_a_run(error: redis.RedisError) -> bool:
 
 
 def explained(error: BaseException | str) -> str:
-    """The quote of an error, and of a known one its cause and fix."""
+    """Return the server's error text, followed by its cause and fix if they are known."""
     if isinstance(error, NONSENSE):
         return f"its reply is not valid Redis ({type(error).__name__})"
     known, words = complaint_of(error), quote(error)
@@ -284,7 +284,7 @@ def bus_error(what: str, error: BaseException) -> BusError:
 
 
 def cause_of(error: BaseException, url: str, access: Access) -> Cause:
-    """The cause of a failed connection. Asks the port itself where the error does not show the cause."""
+    """Diagnose a failed connection. Probes the port if the error does not show the cause."""
     known = complaint_of(error)
     if known is not None:
         return known._replace(seen=f"{known.seen} ({printable(quote(error), 80).rstrip('.')})")
@@ -317,7 +317,7 @@ def cause_of(error: BaseException, url: str, access: Access) -> Cause:
 
 
 def _inspection(url: RedisUrl, access: Access) -> Cause | None:
-    """The cause where the certificate at a relay's address is of no CA that degan has made; nothing is sent there."""
+    """Detect TLS inspection: a relay certificate that no study CA issued. Sends no application data."""
     from cryptography import x509
 
     context = Tls(certificate=access.certificate, key=access.key, verifies=False).context()
@@ -328,7 +328,7 @@ def _inspection(url: RedisUrl, access: Access) -> Cause | None:
             return context.wrap_socket(plain, server_hostname=host)
 
     try:
-        # A route of its own, because a connection that verifies nothing does not show which route works.
+        # Use a separate Route, because an unverified connection must not decide which route is preferred.
         with Route(host, port).open(lambda: socket.create_connection((host, port), LOOK_S), secure, LOOK_S) as link:
             issuer = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"").issuer.rfc4514_string()
     except (OSError, ValueError):
@@ -343,13 +343,13 @@ def _inspection(url: RedisUrl, access: Access) -> Cause | None:
 
 
 def _in_words(error: BaseException) -> str:
-    """The type, the number's name and the text of an error."""
+    """Return the error's type, errno name and text."""
     number = getattr(error, "errno", None) or 0
     return f"{type(error).__name__} {errno.errorcode.get(number, '')} {error}"
 
 
 def _chain(error: BaseException) -> list[BaseException]:
-    """An error, and those from which it was raised."""
+    """Return the error and its chain of causes."""
     found: list[BaseException] = []
     at: BaseException | None = error
     while at is not None and at not in found:
@@ -359,7 +359,7 @@ def _chain(error: BaseException) -> list[BaseException]:
 
 
 def _cause_at(url: RedisUrl) -> Cause | None:
-    """The cause that the port itself shows; None if it shows a Redis, or nothing."""
+    """Diagnose by probing the port. Returns None if a Redis responds, or if the probe is inconclusive."""
     where = url.place.host, url.place.port
     words = _first_words(where)
     if words is None:
@@ -388,7 +388,7 @@ def _cause_at(url: RedisUrl) -> Cause | None:
 
 
 def _first_words(where: tuple[str, int]) -> bytes | None:
-    """The first bytes that a port sends to a PING; None if it sends nothing and does not hang up."""
+    """Return the first bytes of the port's reply to a PING, or None on a timeout."""
     try:
         with socket.create_connection(where, LOOK_S) as plain:
             with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
-"""A whole round from a peer's board by a client, in pieces: for a large state that is there already.
+"""Non-blocking, thread-safe download of a complete round from a peer's board, for large states.
 
-A question does not wait, and each thread may ask. A round that is still being written costs no payload where the sought
-range is a single round, because only its end is asked for.
+If a single round is requested and is still being written, no payload is transferred, because only its end marker is
+queried.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from peers.types import Posted
 
 
 def fetch(client: redis.Redis, key: str, board: Board, most_bytes: int, piece: int) -> Posted | None:
-    """The newest complete round in the sought range; None if there is none. See `peers.bus.door.Bus.fetch`.
+    """Return the latest complete round in the requested range, or None. See `peers.bus.door.Bus.fetch`.
 
     Args:
-        key: of the board.
-        board: a new one.
-        piece: how many entries are asked for at once.
+        key: the board's Redis key.
+        board: a fresh read state.
+        piece: how many entries to request at once.
 
     Raises:
         redis.RedisError, OSError: the server does not answer.
-        ValueError, TypeError: the answer is none of Redis.
+        ValueError, TypeError: the reply is not valid Redis.
     """
 
     def last_id(high: bytes, low: bytes) -> bytes | None:

@@ -1,28 +1,28 @@
-"""Every Redis key that degan uses; all begin with `degan:{run}:{worker}:`.
+"""Every Redis key that degan uses. All begin with `degan:{run}:{worker}:`.
 
-| key                       | type   | writer     | readers  | lifetime                             |
-| ------------------------- | ------ | ---------- | -------- | ------------------------------------ |
-| lease                     | string | the worker | all      | PX lease; renewed by its heartbeat   |
-| <incarnation>:out         | stream | the worker | all      | exact MAXLEN; EXPIRE, renewed        |
-| <incarnation>:to:<peer>   | stream | the worker | the peer | exact MAXLEN; EXPIRE, renewed        |
-| <incarnation>:board[:name] | stream | the worker | all, one  | exact MAXLEN; EXPIRE, renewed        |
-| <incarnation>:state       | hash   | the worker | all      | EXPIRE, renewed                      |
-| incarnation               | string | the worker | itself   | the newest one, its boards; EXPIRE   |
-| news                      | string | the worker | visitors | the newest statistics; EXPIRE        |
-| notice                    | string | a refused worker | all | EXPIRE, some seconds                |
-| finished                  | string | the worker | all      | EXPIRE, as long as the writer says   |
-| report:finished           | string | the worker | visitors | EXPIRE, as long as the writer says   |
-| stop                      | string | a visitor  | the worker | EXPIRE, ten minutes                |
-| doctor:<token>:<type>     | any    | doctor, start | itself | EXPIRE, a minute; deleted after use |
+| key                        | type   | writer           | readers    | content and lifetime                       |
+| -------------------------- | ------ | ---------------- | ---------- | ------------------------------------------ |
+| lease                      | string | the worker       | all        | PX lease, renewed by the heartbeat         |
+| <incarnation>:out          | stream | the worker       | all        | exact MAXLEN; EXPIRE, renewed              |
+| <incarnation>:to:<peer>    | stream | the worker       | the peer   | exact MAXLEN; EXPIRE, renewed              |
+| <incarnation>:board[:name] | stream | the worker       | all or one | exact MAXLEN; EXPIRE, renewed              |
+| <incarnation>:state        | hash   | the worker       | all        | EXPIRE, renewed                            |
+| incarnation                | string | the worker       | itself     | the latest one and its boards; EXPIRE      |
+| news                       | string | the worker       | observers  | the latest statistics; EXPIRE              |
+| notice                     | string | a refused worker | all        | EXPIRE, some seconds                       |
+| finished                   | string | the worker       | all        | EXPIRE, set by the writer                  |
+| report:finished            | string | the worker       | observers  | EXPIRE, set by the writer                  |
+| stop                       | string | an observer      | the worker | EXPIRE, ten minutes                        |
+| doctor:<token>:<type>      | any    | node checks      | themselves | EXPIRE, a minute; deleted after use        |
 
-A worker writes only under its own number, on its own node's Redis. The incarnation in the key
-makes a worker that was restarted, or a Redis that lost its data, visible to every reader: without it, a cursor
-that is ahead of a new stream of the same name would wait for ever without an error.
+A worker writes only under its own number, on its own node's Redis. The incarnation in the key lets every reader detect
+a restarted worker, or a Redis that lost its data. Without it, a cursor that is ahead of a new stream of the same name
+would block forever without an error.
 """
 
 from __future__ import annotations
 
-# The lifetime of a worker's keys in seconds, from the last renewal of its lease on.
+# The TTL of a worker's keys in seconds, reset at each lease renewal.
 KEEP_S = 3600
 
 
@@ -60,7 +60,7 @@ class Keys:
         return f"degan:{self.run}:{worker}:finished"
 
     def report(self, worker: int) -> str:
-        # It ends as the mark does, so a relay keeps both over a restart.
+        # Same suffix as the finish mark, so that a relay keeps both across a restart.
         return f"degan:{self.run}:{worker}:report:finished"
 
     def stop(self, worker: int) -> str:
@@ -70,5 +70,5 @@ class Keys:
         return f"degan:{self.run}:{worker}:doctor:{token}:{kind}"
 
     def everything(self) -> str:
-        """A pattern for SCAN; names of runs have no character that means something in one."""
+        """Return a SCAN pattern for all keys of the run. Run names contain no glob characters."""
         return f"degan:{self.run}:*"

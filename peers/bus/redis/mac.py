@@ -1,8 +1,8 @@
-"""MACs: a writer without the run's key cannot make a request to stop that the run's workers accept. Pure.
+"""MACs that prevent anyone without the run key from forging a stop request. No I/O.
 
-Everyone may read such a request, so it is not encrypted (`peers.bus.redis.cipher`). A MAC is the first 16 bytes of an
-HMAC-SHA256 with the run's key over the Redis key, which contains the run and the worker, and the content. It does not
-show that a value is the newest in its place.
+A stop request is not secret, so it is not encrypted (`peers.bus.redis.cipher`). A MAC is the first 16 bytes of an
+HMAC-SHA256, under the run key, of the Redis key (which contains the run and the worker) and the content. It does not
+prove freshness.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from peers.types import Buffer
 
 MAC_BYTES = 16
 KEY_BYTES = 32
-# No MessagePack begins with it, so no value with a MAC is taken for one without.
+# No MessagePack value begins with this byte, so it identifies values that have a MAC.
 MARK = b"\xc1"
 
 _SIZE = struct.Struct(">Q")
 
 
 class Macs:
-    """Makes and checks the MACs under one Redis key. May be used by several threads.
+    """Computes and verifies the MACs under one Redis key. Thread-safe.
 
     Args:
         run_key: 32 bytes that only the run's workers know.
@@ -34,11 +34,11 @@ class Macs:
         self._begun = hmac.new(run_key, _sized(name.encode()), "sha256")
 
     def with_mac(self, value: Buffer) -> bytes:
-        """A value with its MAC before it."""
+        """Return the value prefixed with its MAC."""
         return b"".join((MARK, self._of(value), value))
 
     def opened(self, value: bytes) -> bytes | None:
-        """The value without its MAC; None if the MAC is not valid for it."""
+        """Verify and strip the MAC; None if it is invalid."""
         mac, inner = value[len(MARK) : len(MARK) + MAC_BYTES], memoryview(value)[len(MARK) + MAC_BYTES :]
         if not value.startswith(MARK) or not hmac.compare_digest(self._of(inner), mac):
             return None
@@ -52,10 +52,10 @@ class Macs:
 
 
 def difference(has_key: bool, value: Buffer) -> str:
-    """How another worker's run key differs from ours, seen from a lease of its own that we cannot take.
+    """Describe the run key mismatch with a worker whose lease `value` failed authentication.
 
     Args:
-        has_key: whether we have one.
+        has_key: whether this worker has a run key.
     """
     if not has_key:
         return "it has a run key and this worker has none"

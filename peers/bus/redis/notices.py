@@ -1,7 +1,7 @@
-"""Troubles of another worker that belong into this worker's log: a refusal, and a clock that is off.
+"""Logs other workers' problems: being refused from the run, and clock skew.
 
-A refused worker never publishes an entry, and the second one with a number has no lease. So it leaves one line at its
-node, which the others read together with the leases.
+A refused worker never publishes an entry, and a duplicate worker has no lease. It therefore leaves one line on its
+node, which the others read along with the leases.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.complaints import printable
 from peers.types import Lease
 
-# A notice outlasts the longest time between two looks at the leases.
+# Longer than the longest interval between two polls of the leases.
 NOTICE_S = 15
 MOST_CHARACTERS = 500
 # Far more than the time between two renewals of a lease.
@@ -22,12 +22,12 @@ CLOCKS_APART_S = 600
 
 
 class Notices:
-    """Logs each trouble once.
+    """Logs each problem once.
 
     Args:
-        authenticator: opens the notices.
-        log: called with one line for a person.
-        now: seconds since 1970.
+        authenticator: decrypts the notices.
+        log: receives each log line.
+        now: returns the Unix time.
     """
 
     def __init__(self, authenticator: Authenticator, log: Callable[[str], None], now: Callable[[], float] = time.time):
@@ -38,7 +38,7 @@ class Notices:
         self._clocks_off: set[int] = set()
 
     def note_refusal(self, peer: int, key: str, value: Any) -> None:
-        """Log the notice of a peer, if there is a new one that opens with the run's key."""
+        """Log a peer's notice if it is new and passes authentication."""
         if value is None and self._logged.pop(peer, None) is not None:
             self.present -= {peer}
         if value is None or self._logged.get(peer) == value:
@@ -51,7 +51,7 @@ class Notices:
             self._log(f"worker {peer} was refused, and reports: {printable(bytes(line), MOST_CHARACTERS)}")
 
     def note_clock(self, lease: Lease) -> None:
-        """Log a clock that is far from ours. Only a lease that was renewed since the last look has the present time."""
+        """Log a large clock skew. Only a lease renewed since the last poll carries a current timestamp."""
         peer = lease.worker
         is_renewed = self._beats.get(peer, lease.beat) != lease.beat
         self._beats[peer] = lease.beat

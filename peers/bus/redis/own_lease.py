@@ -17,24 +17,25 @@ from peers.bus.redis.writer import Writer
 from peers.errors import DisagreementError, DuplicateError
 from peers.types import Lease
 
-# How long the entries of the last incarnation stay for peers that still read them; each new one would add as many.
+# How long the previous incarnation's entries remain for peers that still read them. Kept short, because every restart
+# adds another copy.
 LAST_INCARNATION_S = 60
 
 
 class OwnLease:
-    """Claims, renews and releases; see `peers.bus.door.Bus`.
+    """Claims, renews and releases the lease; see `peers.bus.door.Bus`.
 
     Args:
-        node: our own.
-        writer: of everything that lives as long as the lease.
-        keys: of the run.
-        incarnation: our own.
+        node: this worker's own node.
+        writer: the writer whose keys are renewed with the lease.
+        keys: the run's Redis keys.
+        incarnation: this worker's incarnation.
         peers: the workers for which this one has streams.
-        authenticator: makes and checks the MACs.
+        authenticator: encrypts and verifies leases and stop requests.
 
     Attributes:
-        is_asked_to_stop: whether a person has asked at our node for the end of the run.
-        host: our own, from the lease; None before the claim.
+        is_asked_to_stop: whether the user has left a stop request on this node.
+        host: this worker's host, from the lease; None before the claim.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class OwnLease:
                     f"{self._authenticator.strangers[self._worker]}; stop that one, or wait until its lease "
                     "has ended"
                 )
-            # The lease is our own: the reply to an earlier attempt was lost.
+            # The lease may be this incarnation's own, if the reply to an earlier attempt was lost.
             if old is not None and old.incarnation != self._incarnation and not may_replace(old):
                 raise DuplicateError(self._worker, old.host, old.pid)
             pipeline.multi()
@@ -84,7 +85,7 @@ class OwnLease:
         return old
 
     def _let_go_of_last_incarnation(self, ttl_s: float) -> None:
-        """Let the last incarnation's keys expire: replaying and joining peers read only the one with the lease."""
+        """Shorten the TTL of the previous incarnation's keys: peers replay and join only from the current one."""
         keys, me, key = self._keys, self._worker, self._keys.incarnation(self._worker)
         value: Any = self._node.client.get(key) or b""
         last, *boards = value.decode(errors="replace").split(" ")

@@ -1,4 +1,4 @@
-"""Our own node's Redis: each command is tried again while the server is away or full."""
+"""This worker's own Redis node. Commands are retried while the server is unreachable or full."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from peers.bus.redis.client import connect_anew, disconnect
 from peers.bus.redis.complaints import bus_error, complaint_of, explained, may_pass_in_a_run, quote
 from peers.errors import BusError, UnreachableError
 
-# How the errors of a Redis without room begin: no memory, or no disk to save on.
+# The error codes for out of memory and out of disk space.
 FULL = ("OOM", "MISCONF")
 
 Answer = TypeVar("Answer")
 
 
 class OwnNode:
-    """The only place that tries again.
+    """Runs commands on this worker's own node, with retries.
 
     Args:
-        client: has answered.
-        address: of the server, for errors.
-        worker: our number, for errors.
-        patience_s: how long the server may be away before that is an error.
-        full_patience_s: how long it may be full.
-        log: called with one line for a person.
+        client: a connected client.
+        address: the server's address, for error messages.
+        worker: this worker's number, for error messages.
+        patience_s: how long to retry an unreachable server.
+        full_patience_s: how long to retry a full server.
+        log: receives each log line.
 
     Attributes:
-        retries: how many commands were tried again.
-        make_room: called where the server is full, before the next try.
+        retries: how many commands were retried.
+        make_room: called before each retry while the server is full.
     """
 
     def __init__(
@@ -51,20 +51,20 @@ class OwnNode:
         self.retries = 0
         self.make_room: Callable[[], None] = lambda: None
         self._address, self._patience_s, self._full_patience_s = address, patience_s, full_patience_s
-        # By the kind of command: a full Redis refuses one kind and answers another.
+        # One per kind of command, because a full Redis refuses some kinds and accepts others.
         self._outages: dict[str, Outage] = {}
         self._closing = threading.Event()
 
     def insist(self, action: Callable[[], Answer], what: str, is_answered: bool = True) -> Answer:
-        """Try again with jittered back-off while the server is away or full, until the patience ends.
+        """Run `action`, retrying with jittered backoff until the timeout while the server is unreachable or full.
 
         Args:
-            what: the kind of command, for a person.
-            is_answered: whether the action awaits the answers of Redis; one that only sends ends no outage.
+            what: the kind of command, for messages.
+            is_answered: whether the action waits for the replies. An action that only sends cannot end an outage.
 
         Raises:
-            BusError: the patience has ended.
-            UnreachableError: waiting is in vain.
+            BusError: the timeout has expired.
+            UnreachableError: retrying cannot help.
         """
         began, delay_s = time.monotonic(), 0.05
         outage = self._outages.get(what)
@@ -77,7 +77,7 @@ class OwnNode:
                     outage.succeeds()
                 return answer
             except redis.RedisError as error:
-                # A full Redis takes entries again after `make_room`.
+                # A full Redis may accept entries again after `make_room`.
                 is_full = quote(error).startswith(FULL)
                 patience_s = self._full_patience_s if is_full else self._patience_s
                 has_time = time.monotonic() - began < patience_s and not self._closing.is_set()
@@ -93,7 +93,7 @@ class OwnNode:
                 delay_s = min(2.0, delay_s * 2)
 
     def failed(self, what: str, error: redis.RedisError) -> BusError | UnreachableError:
-        """The error for a person; an UnreachableError where waiting is in vain."""
+        """Build the error for the user: an UnreachableError if retrying cannot help, otherwise a BusError."""
         known = complaint_of(error)
         if known is not None and known.is_final:
             return UnreachableError(
@@ -102,6 +102,6 @@ class OwnNode:
         return bus_error(what, error)
 
     def close(self) -> None:
-        """End every wait, and close the client."""
+        """Interrupt all retries, and close the client."""
         self._closing.set()
         disconnect(self.client)

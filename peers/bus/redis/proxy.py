@@ -1,7 +1,7 @@
-"""The route to a relay: direct, or through the HTTP proxy (CONNECT) that `HTTPS_PROXY` and `NO_PROXY` name.
+"""The route to a relay: direct, or through an HTTP proxy (CONNECT) as set by `HTTPS_PROXY` and `NO_PROXY`.
 
-The direct route is tried first, so a proxy that was set for other programs takes nothing away from a host that has
-both. From then on a process prefers the route that worked last. TLS runs from end to end inside the tunnel.
+The direct route is tried first, so a proxy configured for other programs does not affect a host that has both. After
+that, a process prefers the route that worked last. TLS is end-to-end inside the tunnel.
 
 No message contains the value of `HTTPS_PROXY`, which may hold a password.
 """
@@ -20,14 +20,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import unquote_to_bytes, urlsplit
 
-# A proxy may ask a directory for the password, and a DNS server for the relay, before it answers.
+# A proxy may query a directory service for the password, and DNS for the relay, before it replies.
 ANSWER_S = 15.0
 MOST_HEADER_BYTES = 16 * 1024
 _FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
-    """The proxy opens no tunnel. The attributes are those of `peers.bus.redis.complaints.Cause`."""
+    """The proxy did not open a tunnel. The attributes are those of `peers.bus.redis.complaints.Cause`."""
 
     def __init__(self, seen: str, fix: str, may_pass: bool = True):
         super().__init__(seen)
@@ -47,7 +47,7 @@ class Proxy:
 
     @staticmethod
     def of(host: str, port: int, environment: Mapping[str, str]) -> Proxy | None:
-        """The proxy for an address; None where there is none. Raises ProxyError: the variable cannot be used."""
+        """Return the proxy for an address, or None. Raises ProxyError if `HTTPS_PROXY` is invalid."""
         url = _variable("https_proxy", environment)
         if not url or _is_exempt(host, port, _variable("no_proxy", environment)):
             return None
@@ -64,7 +64,7 @@ class Proxy:
         raise ProxyError("there is no direct route, and HTTPS_PROXY is not the address of a proxy", _FORM)
 
     def tunnel(self, host: str, port: int, timeout_s: float | None) -> socket.socket:
-        """A socket that leads to an address, with `timeout_s` as its timeout. Raises ProxyError."""
+        """Return a socket tunnelled to an address, with the timeout `timeout_s`. Raises ProxyError."""
         target = _address(host, port)
         lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
         if self.login:
@@ -88,7 +88,7 @@ class Proxy:
         return link
 
     def _check(self, header: bytes, target: str) -> None:
-        """Raises ProxyError: the answer to CONNECT is a refusal."""
+        """Raise ProxyError unless the response to CONNECT is a success."""
         found = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
         if found is None:
             raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY")
@@ -98,7 +98,7 @@ class Proxy:
         if status >= 500:
             raise ProxyError(f"the proxy {self} cannot reach {target}: HTTP {status}", "is the relay running?")
         if status // 100 != 2:
-            # A host with a direct route gets this answer too, while its relay is not running yet.
+            # A host with a direct route also gets this response while its relay is not running yet.
             raise ProxyError(
                 f"the proxy {self} forbids {target}: HTTP {status}; many proxies allow only port 443",
                 "ask its administrator to allow that address, or the study's organiser for a relay on port 443",
@@ -119,7 +119,7 @@ class Route:
     """How this process reaches one relay. Thread-safe.
 
     Attributes:
-        proxy: of the newest connection that worked; None for a direct one, and before the first.
+        proxy: the proxy of the latest successful connection; None if it was direct, or before the first.
     """
 
     def __init__(self, host: str, port: int):
@@ -133,14 +133,14 @@ class Route:
         secure: Callable[[socket.socket], ssl.SSLSocket],
         timeout_s: float | None,
     ) -> ssl.SSLSocket:
-        """A TLS connection on the first route that works.
+        """Open a TLS connection on the first route that works.
 
         Args:
             connect: opens a direct connection.
-            secure: makes the TLS handshake, and closes the socket if that fails.
+            secure: performs the TLS handshake, and closes the socket if that fails.
 
         Raises:
-            OSError: no route works; the error of the route that explains the most.
+            OSError: no route works. This is the most informative of the routes' errors.
         """
 
         def direct() -> ssl.SSLSocket:
@@ -183,12 +183,12 @@ def route_to(host: str, port: int) -> Route:
 
 
 def _is_of_tls(error: OSError) -> bool:
-    """Whether a server has answered in TLS."""
+    """Whether the error shows that a TLS server responded."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
 def _variable(name: str, environment: Mapping[str, str]) -> str:
-    """As in curl, the name in lower case comes first."""
+    """Read an environment variable. As in curl, the lower-case name takes precedence."""
     return (environment.get(name) or environment.get(name.upper()) or "").strip()
 
 
@@ -210,7 +210,7 @@ def _address(host: str, port: int) -> str:
 
 
 def _read_header(link: socket.socket) -> bytes:
-    """The header of an HTTP response, and no byte of what follows it. Raises OSError."""
+    """Read the header of an HTTP response without consuming any byte after it. Raises OSError."""
     header = bytearray()
     while not header.endswith((b"\r\n\r\n", b"\n\n")) and len(header) < MOST_HEADER_BYTES:
         if not (byte := link.recv(1)):

@@ -1,4 +1,4 @@
-"""Entries, leases and states that the bus refused: counted by reason, and logged once for each sender and reason."""
+"""Counts and logs the entries, leases and states that the bus rejects."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 
 class Refusals:
-    """Counts everything that does not bear the run's MAC. Thread-safe.
+    """Counts rejections by reason. Thread-safe.
 
     Args:
-        log: called with one line for a person, once for each sender and reason.
+        log: receives one line for each sender and reason.
     """
 
     def __init__(self, log: Callable[[str], None]):
@@ -21,13 +21,13 @@ class Refusals:
         self._said: set[tuple[int, str]] = set()
 
     def note(self, sender: int, reason: str, what: str, how_many: int = 1) -> None:
-        """Something under the name of `sender` was refused.
+        """Record the rejection of a value that claims to be from `sender`.
 
         Args:
-            reason: one word for the counters: `mac`, `replayed`, `malformed` for an entry that no worker writes, or
-                `oversized` for a round that is larger than any state.
-            what: for a person, such as "entry 7 of its outbox".
-            how_many: how many are counted; 0 where the same value is looked at again and again.
+            reason: the counter: `mac`, `replayed`, `malformed` for an invalid entry, or `oversized` for a round that is
+                larger than any state.
+            what: a description for the log, such as "entry 7 of its outbox".
+            how_many: the increment; 0 for a value that is polled repeatedly.
         """
         with self._lock:
             if how_many:
@@ -39,7 +39,7 @@ class Refusals:
             self._log(f"worker {sender}: {what} {_WHY[reason]}; refused (logged once{counted})")
 
     def counts(self) -> dict[str, int]:
-        """How many were refused, by reason, since the start."""
+        """Return the number of rejections so far, by reason."""
         with self._lock:
             return dict(self._counts)
 

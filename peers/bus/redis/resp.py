@@ -1,10 +1,10 @@
-"""Redis' wire protocol (RESP2) for bulk data: payloads are neither copied when sent nor when received.
+"""Zero-copy implementation of the Redis wire protocol (RESP2), for bulk data.
 
-Sending gathers small headers and the callers' buffers in one system call. Receiving fills a large buffer, and the
-bytes of a reply are views into it. A buffer is used again only when no view of it is left: Python itself
-keeps count, because a bytearray with a view refuses to change its size.
+Sending gathers small headers and the caller's buffers in one system call. Receiving fills a large buffer, and replies
+are views into it. A buffer is reused only when no view of it is left. Python tracks this itself: a bytearray with an
+exported view cannot be resized.
 
-Every size that a server announces is checked before memory is taken for it.
+Every size that a server announces is checked before memory is allocated for it.
 """
 
 from __future__ import annotations
@@ -23,49 +23,49 @@ from peers.types import Buffer
 MAX_BULK_BYTES = 64 * 1024 * 1024
 MAX_REPLY_BYTES = 4 * MAX_BULK_BYTES
 MAX_ITEMS = 1 << 20
-# The memory of one item of an array besides its bytes, at least. It counts for the size of a reply.
+# The minimum memory overhead of an array item, which counts towards the size of a reply.
 ITEM_BYTES = 64
 MAX_DEPTH = 8
 MAX_LINE_BYTES = 64 * 1024
-# Linux takes 1024 pieces in one call.
+# Linux accepts at most 1024 buffers in one call (IOV_MAX).
 MAX_PIECES = 1000
 KEPT_BUFFERS = 8
 WHOLE_BYTES = 8 * 1024
 ROOM_BYTES = 1024 * 1024
 
-# The class under a name that the argument `socket` does not hide.
+# An alias that the argument `socket` does not shadow.
 _Socket = socket.socket
 
 
 class ReplyError(Exception):
-    """The server refuses a command; the text is its error line, code first."""
+    """An error reply from the server. The text begins with the error code."""
 
 
 class ProtocolError(ConnectionError):
-    """The bytes are no RESP2, or announce an absurd size; nothing more can be read from this connection."""
+    """The data is not valid RESP2, or announces an excessive size. The connection is unusable afterwards."""
 
 
 def command(*arguments: Buffer) -> bytes:
-    """A whole command in one piece, for small arguments."""
+    """Encode a command with small arguments as one byte string."""
     return b"*%d\r\n" % len(arguments) + bulks(*arguments)
 
 
 def bulks(*arguments: Buffer) -> bytes:
-    """Arguments of a command."""
+    """Encode arguments as bulk strings."""
     return b"".join([b"$%d\r\n%b\r\n" % (len(argument), bytes(argument)) for argument in arguments])
 
 
 class Replies:
-    """Reads one reply after the other.
+    """Parses a stream of replies.
 
-    Bulk strings come as memoryviews, which stay valid as long as a reference is held; arrays as lists, nil as None. An
-    error inside or instead of a reply is returned as a `ReplyError` and not raised.
+    Bulk strings are returned as memoryviews, which stay valid as long as a reference is held; arrays as lists, nil as
+    None. An error reply, also a nested one, is returned as a `ReplyError`, not raised.
 
     Args:
-        receive_into: waits for bytes, writes them, returns how many; 0 at the end. Its second argument is the number
-            of bytes needed: it may wait for as many, and for no more, before it returns.
-        buffer_bytes: size of a buffer; a reply that needs more gets a larger one.
-        busy: is entered while a reply comes in, from its first byte to its last.
+        receive_into: blocks for data, writes it into the view, and returns the byte count, or 0 at EOF. Its second
+            argument is the number of bytes needed: it may block for that many, but not for more.
+        buffer_bytes: the default buffer size; a reply that needs more gets a larger buffer.
+        busy: entered while a reply is arriving, from its first byte to its last.
     """
 
     def __init__(self, receive_into: Callable[[memoryview, int], int], buffer_bytes: int, busy: Busy | None = None):
@@ -75,7 +75,7 @@ class Replies:
         self._buffers: list[bytearray] = []
         self._buffer = bytearray()
         self._view = memoryview(self._buffer)
-        # The bytes from `_at` to `_end` have come and have not been read.
+        # The bytes from `_at` to `_end` are received but not yet parsed.
         self._at = self._end = 0
         self._left_bytes = 0
 
@@ -93,7 +93,7 @@ class Replies:
             return self._value(MAX_DEPTH)
 
     def expect(self, text: bytes) -> bool:
-        """Whether exactly this text comes next. If so it has been read, else nothing has. Raises as `read`."""
+        """Consume `text` if exactly that comes next, and return whether it did. Raises the same errors as `read`."""
         while True:
             here = min(len(text), self._end - self._at)
             if self._buffer[self._at : self._at + here] != text[:here]:
@@ -131,7 +131,7 @@ class Replies:
         return [self._value(depth - 1) for _ in range(size)]
 
     def _count(self, size: int) -> None:
-        """Take `size` bytes from the limit of this reply. Raises ProtocolError if that is more than is left."""
+        """Charge `size` bytes to this reply. Raises ProtocolError if that exceeds its limit."""
         self._left_bytes -= size
         if self._left_bytes < 0:
             raise ProtocolError(f"a reply of more than {MAX_REPLY_BYTES} bytes")
@@ -163,18 +163,18 @@ class Replies:
                 line = bytes(self._view[self._at : found])
                 self._at = found + 2
                 return line
-            # The last byte may be the first half of the line's end.
+            # The last byte may be the CR of a CRLF.
             count = self._end - self._at
             searched = max(0, count - 1)
             if searched > MAX_LINE_BYTES:
                 raise ProtocolError("a line without end")
             if self._end == len(self._buffer):
-                # Room for more than a byte, or each byte would cost a copy of all those before it.
+                # Grow by a whole buffer; growing byte by byte would copy quadratically.
                 self._move(count + self._buffer_bytes)
             self._fill(count + 1)
 
     def _fill(self, size: int) -> None:
-        """Wait until `size` bytes have come that have not been read."""
+        """Block until `size` unparsed bytes are buffered."""
         while self._end - self._at < size:
             if self._at + size > len(self._buffer):
                 self._move(size)
@@ -184,7 +184,7 @@ class Replies:
             self._end += received
 
     def _move(self, size: int) -> None:
-        """Go on in a buffer that has no views and room for `size` bytes; unread bytes are copied over."""
+        """Switch to a buffer of at least `size` bytes that has no views, and copy the unparsed bytes into it."""
         count, old = self._end - self._at, self._buffer
         self._view.release()
         fresh = self._free(size, old if count else None)
@@ -212,7 +212,7 @@ def _is_unseen(buffer: bytearray) -> bool:
 
 
 def _let_the_kernel_wait(connected: socket.socket) -> None:
-    """Hand the timeout to the kernel: Python's own would poll before each call and forbid waiting for all bytes."""
+    """Move the timeout into the kernel. Python's own timeout polls before each call, and rules out MSG_WAITALL."""
     timeout_s = connected.gettimeout()
     if timeout_s:
         packed = struct.pack("@ll", int(timeout_s), int(timeout_s % 1 * 1e6))
@@ -222,7 +222,7 @@ def _let_the_kernel_wait(connected: socket.socket) -> None:
 
 
 def _make_room(connected: socket.socket) -> None:
-    """Enlarge the buffer of a unix socket: by default it holds less than one entry, and the sender would sleep."""
+    """Enlarge the send buffer of a Unix socket. By default it holds less than one entry, so the sender would block."""
     if connected.family == socket.AF_UNIX:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ROOM_BYTES)
 
@@ -232,7 +232,7 @@ class Connection:
 
     Args:
         socket: connected, authenticated and with a timeout. Closed by `close`.
-        buffer_bytes, busy: as of `Replies`.
+        buffer_bytes, busy: as in `Replies`.
     """
 
     def __init__(self, socket: socket.socket, buffer_bytes: int, busy: Busy | None = None):
@@ -268,23 +268,24 @@ class Connection:
             return 0
 
     def _await(self, size: int) -> None:
-        """Sleep until `size` bytes are there, or for the timeout: on a slow wire every packet would wake us.
+        """Sleep until `size` bytes have arrived or the timeout expires.
 
-        Each wake takes the processor, and then Python's lock, from the thread that trains.
+        On a slow link every packet would otherwise wake this thread, and take the CPU and the GIL from the training
+        thread.
         """
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
         self._poll.poll(self._timeout_ms)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     def send_small(self, text: bytes) -> None:
-        """Send something small. Raises as `send`."""
+        """Send a small command. Raises the same errors as `send`."""
         try:
             self._socket.sendall(text)
         except BlockingIOError:
             raise TimeoutError("nothing more is taken") from None
 
     def send(self, pieces: Iterable[Buffer]) -> None:
-        """Send buffers one after the other, as they lie in memory.
+        """Send the buffers in order, without copying them.
 
         Raises:
             OSError: nothing more can be sent on this connection.
@@ -307,7 +308,7 @@ class Connection:
                 views[first] = views[first][sent:]
 
     def close(self) -> None:
-        """End the connection; a thread that waits for a reply gets an error."""
+        """Close the connection. A thread that is blocked on a reply gets an error."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()

@@ -1,16 +1,16 @@
-"""Workers that are elsewhere than `urls` says: why two hosts with different experiment files miss each other.
+"""Finds workers that are not where `urls` says, to explain why hosts with different settings miss each other.
 
-A worker writes only on its own node, so a host whose `urls` has another order, or whose run has another name, leaves
-its lease in a place where nobody looks for it. While a worker waits, it looks there too:
+A worker writes only to its own node. If its host orders `urls` differently or uses another run name, its lease ends up
+where no peer expects it. A waiting worker therefore also searches these places:
 
-| where                         | what is found                                               |
-| ----------------------------- | ----------------------------------------------------------- |
-| leases of this run, each node | another order of `urls`, or a number that is given twice    |
-| leases of other runs          | another `run`; only those of workers that wait as well      |
-| other databases               | another number behind the / of a URL                        |
-| the clients of our own node   | another port or host: a reader whose lease is not where we look |
+| where                            | what it reveals                                                 |
+| -------------------------------- | --------------------------------------------------------------- |
+| leases of this run, on each node | a different order of `urls`, or a duplicate worker number       |
+| leases of other runs             | a different `run`; only workers that are also waiting count     |
+| other databases                  | a different database number in a URL                            |
+| the clients of the own node      | a different port or host: a reader whose lease is not found     |
 
-A user with the rights of a worker, and no more, sees only the first of these.
+An ACL user with only a worker's permissions can search only the first of these.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from peers.bus.redis.url import Place, RedisUrl
 from peers.types import Lease
 from peers.wording import term
 
-# Numbers beyond our own run's: another file may have more workers.
+# How many extra worker numbers to search, because another host's settings may list more workers.
 MORE_WORKERS = 8
 SCAN_S, MOST_LINES = 0.3, 4
 WAITING = ("waiting", "ready")
@@ -39,18 +39,18 @@ _lease_decoder = msgspec.msgpack.Decoder(Lease)
 
 
 def client_name(run: str, worker: int) -> str:
-    """The name under which a worker reads a node, for CLIENT LIST."""
+    """Return the name of a worker's connections in CLIENT LIST."""
     return f"degan:{run}:{worker}"
 
 
 class Sightings:
-    """Looks at the nodes of one worker.
+    """Searches one worker's nodes for misplaced workers.
 
     Args:
-        keys: of the run.
-        worker, incarnation: our own.
-        places: of each worker, from `urls`.
-        run_key: of the run's MACs; None for no MACs.
+        keys: the run's Redis keys.
+        worker, incarnation: this worker's number and incarnation.
+        places: each worker's address, from `urls`.
+        run_key: the run key, or None.
     """
 
     def __init__(
@@ -62,16 +62,16 @@ class Sightings:
         run_key: bytes | None,
     ):
         self._keys, self._me, self._incarnation, self._places = keys, worker, incarnation, places
-        # Of its own: a lease that is only looked at refuses nobody.
+        # A separate authenticator, so that this search neither logs nor counts rejections.
         self._authenticator = Authenticator(run_key, keys, lambda line: None)
 
     def lines(self, nodes: Mapping[str, redis.Redis], may_look: bool, missing: Collection[int]) -> list[str]:
-        """The signs on the nodes, a line for each worker.
+        """Return one log line for each misplaced worker found.
 
         Args:
-            nodes: a client for each URL, our own node's first.
-            may_look: whether our user may use more than the commands of a worker.
-            missing: workers that have no lease where they are expected.
+            nodes: a client for each URL, starting with this worker's own node.
+            may_look: whether the ACL user may run commands beyond those of a worker.
+            missing: workers that have no lease on their expected node.
         """
         own = dict(itertools.islice(nodes.items(), 1))
         looks = [(self._leases, nodes), (self._runs, nodes), (self._databases, nodes), (self._clients, own)]
@@ -136,7 +136,7 @@ class Sightings:
         for one in client.client_list():
             prefix, _, rest = one["name"].partition(":")
             run, _, number = rest.rpartition(":")
-            # A reader of another run may train well on the same nodes; `_runs` shows those that wait.
+            # A reader from another run may be sharing the nodes legitimately; `_runs` reports those that are waiting.
             if prefix != "degan" or run != self._keys.run or not number.isdecimal():
                 continue
             worker, host = int(number), one["addr"].rpartition(":")[0]
@@ -160,7 +160,7 @@ def _who(lease: Lease) -> str:
 
 
 def _decoded(value: Any) -> Lease | None:
-    """A lease of another run, whatever its MAC: it is only shown."""
+    """Decode another run's lease without authentication, for display only."""
     try:
         return None if value is None else _lease_decoder.decode(value)
     except (msgspec.MsgspecError, ValueError, RecursionError):

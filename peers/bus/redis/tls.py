@@ -1,10 +1,10 @@
-"""How a worker and a Redis authenticate each other: user, password, certificates, and TLS for `rediss://`.
+"""Mutual authentication of a worker and a Redis: user, password, certificates, and TLS for `rediss://`.
 
-The context is ours and not redis-py's, which would also trust every certificate authority of the system: this one
-accepts only a certificate of the run's own CA for the host of the URL.
+This module builds its own SSL context, because redis-py's would also trust every system CA. It accepts only a
+certificate that the run's own CA issued for the host in the URL.
 
-A run without a CA of its own may use the `ssl_` options of redis-py in its URLs, as providers of Redis print them. They
-can neither replace nor weaken the run's own CA and certificate.
+A run without its own CA may use redis-py's `ssl_` options in its URLs, as hosted Redis providers supply them. These
+options can neither replace nor weaken the run's own CA and certificate.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from peers.bus.redis.proxy import route_to
 from peers.bus.redis.url import RedisUrl
 from peers.errors import SetupError
 
-# Smaller pieces are joined with their neighbours: TLS makes a packet of each piece that is sent.
+# Smaller buffers are concatenated before sending, because TLS makes one record per send.
 SMALL_BYTES = 8 * 1024
 _FILES = {"ssl_ca_certs": "ca", "ssl_ca_path": "ca_folder", "ssl_certfile": "certificate", "ssl_keyfile": "key"}
 _YES = dict.fromkeys(("true", "yes", "1"), True)
@@ -36,10 +36,10 @@ _SWITCHES = {
 
 
 class Tls(NamedTuple):
-    """How one server is trusted, and how we identify ourselves there.
+    """The TLS settings for one server: how it is verified, and the client certificate.
 
     Attributes:
-        ca, ca_folder: the only certificate authorities that are trusted; without both, those of the system.
+        ca, ca_folder: the only trusted CAs; if both are None, the system's CAs.
         verifies: whether the server's certificate is checked at all.
     """
 
@@ -52,7 +52,7 @@ class Tls(NamedTuple):
 
     @staticmethod
     def of(url: RedisUrl) -> Tls:
-        """As the options of a URL ask. Raises SetupError: an unknown option or value."""
+        """Parse the TLS options of a URL. Raises SetupError for an unknown option or value."""
         found: dict[str, Any] = {}
         for name, value in url.tls_options.items():
             if name in _FILES:
@@ -70,11 +70,11 @@ class Tls(NamedTuple):
         return Tls(**found)
 
     def context(self) -> ssl.SSLContext:
-        """Raises SetupError: a file cannot be used."""
+        """Build the SSL context. Raises SetupError if a file cannot be used."""
         if self.ca_folder is not None and not os.path.isdir(self.ca_folder):
             raise SetupError(f"ssl_ca_path: {self.ca_folder} is not a folder; for a file write ssl_ca_certs")
         try:
-            # With a CA of ours the context loads no other.
+            # If a CA is given, the context does not load the system's CAs.
             context = ssl.create_default_context(cafile=self.ca, capath=self.ca_folder)
         except OSError as error:
             raise SetupError(f"cannot read the certificate authority {self.ca}: {error}") from None
@@ -92,14 +92,14 @@ class Tls(NamedTuple):
 
 @dataclass(frozen=True)
 class Access:
-    """A worker's credentials, and the authority that it trusts.
+    """A worker's credentials, and the CA that it trusts.
 
     Attributes:
-        user, password: for every Redis whose URL has none; without a password none is sent.
-        ca: file of the only certificate authority that is trusted; None for those of the system.
-        certificate, key: files of our own; None to send no certificate.
-        is_for_relay: whether the Redis is the relay of a study. Only those are reached through an HTTP proxy, where
-            there is no direct route (`peers.bus.redis.proxy`).
+        user, password: used for every Redis whose URL has no login. Without a password, no login is sent.
+        ca: the file of the only trusted CA; None for the system's CAs.
+        certificate, key: the files of the client certificate; None to send none.
+        is_for_relay: whether the Redis is a study's relay. Only relays fall back to an HTTP proxy when there is no
+            direct route (`peers.bus.redis.proxy`).
     """
 
     user: str = ""
@@ -110,11 +110,11 @@ class Access:
     is_for_relay: bool = False
 
     def is_used_for(self, url: str) -> bool:
-        """Whether we log in with these credentials, whose user has the rights of a worker and no more."""
+        """Whether these credentials, which have only a worker's permissions, are used to log in at `url`."""
         return self.password is not None and not RedisUrl.of(url).has_login
 
     def options(self, url: str) -> dict[str, Any]:
-        """The options of redis-py beside the URL.
+        """Return the keyword arguments for redis-py, in addition to the URL.
 
         Raises:
             SetupError: a file or an option of the URL cannot be used.
@@ -126,10 +126,10 @@ class Access:
         return {**login, "connection_class": kind, "context": self.tls(url).context()}
 
     def tls(self, url: str) -> Tls:
-        """Our files, and the options of a URL.
+        """Combine these files with the TLS options of a URL.
 
         Raises:
-            SetupError: an option is unknown, or would replace or weaken what we have.
+            SetupError: an option is unknown, or would replace or weaken these files.
         """
         node = RedisUrl.of(url)
         found = Tls.of(node)
@@ -145,7 +145,7 @@ class Access:
 
 
 class TlsConnection(redis.Connection):
-    """A redis-py connection whose socket is wrapped by a context of ours."""
+    """A redis-py connection whose socket is wrapped by the given SSL context."""
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any):
         self._context = context
@@ -191,7 +191,7 @@ class TlsLink:
             raise ConnectionError("the connection has been closed") from None
 
     def sendmsg(self, views: Sequence[memoryview]) -> int:
-        """Send all of them; only small ones are copied before they are encrypted."""
+        """Send all views. Only small ones are copied before encryption."""
         small: list[memoryview] = []
         for view in views:
             if len(view) < SMALL_BYTES:
@@ -206,6 +206,6 @@ class TlsLink:
         return sum(map(len, views))
 
     def shutdown(self, how: int) -> None:
-        """End the connection without TLS's closing message, which could block; a reading thread gets an error."""
+        """Shut down without TLS's close_notify, which could block. A reading thread gets an error."""
         with contextlib.suppress(OSError):
             socket.socket.shutdown(self._socket, how)

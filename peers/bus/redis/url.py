@@ -1,4 +1,4 @@
-"""The URL of a node's Redis, taken apart.
+"""Parsing of a node's Redis URL.
 
     redis://[USER]:[PASSWORD]@HOST:PORT/DATABASE?socket=PATH#SEAT      rediss:// with TLS
     unix://[USER]:[PASSWORD]@/PATH?db=DATABASE
@@ -21,10 +21,10 @@ PORT = 6379
 
 
 class Place(NamedTuple):
-    """One database of one server: two spellings of a node's URL have the same.
+    """One database on one server. Different spellings of a node's URL give equal values.
 
     Attributes:
-        host: or the path of a unix socket.
+        host: the host name, or the path of a Unix socket.
         port: 0 for a unix socket.
     """
 
@@ -40,16 +40,16 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class RedisUrl:
-    """The URL of a node. As text it is the address without the password.
+    """The parsed URL of a node. `str` gives the address without the password.
 
     Attributes:
-        place: as the other workers see it.
+        place: the address as the other workers see it.
         is_tls: whether it begins with rediss.
         has_login: whether it has a user or a password.
         far: the URL for the other workers.
         near: the URL for the node's own worker.
         tls_options: the options of a rediss:// URL whose names begin with `ssl`.
-        bare: the URL without those, for redis-py.
+        bare: the URL without the TLS options, for redis-py.
     """
 
     place: Place
@@ -66,12 +66,12 @@ class RedisUrl:
     @staticmethod
     @functools.cache
     def of(url: str) -> RedisUrl:
-        """Take a URL apart.
+        """Parse a URL.
 
         Raises:
-            UnreachableError: the URL is none.
+            UnreachableError: the URL is invalid.
         """
-        # The name of a seat.
+        # Drop the fragment, which is the name of a seat.
         url = url.partition("#")[0]
         try:
             parts = urlsplit(url)
@@ -93,7 +93,7 @@ class RedisUrl:
 
 
 def no_url(url: str) -> UnreachableError:
-    """The error for a URL that cannot be used; no part of it that may be a password is shown."""
+    """Build the error for an invalid URL, omitting any part that could be a password."""
     scheme, _, rest = url.partition("://")
     shown = f"{scheme}://{rest.rpartition('@')[2]}"
     return UnreachableError(
@@ -106,7 +106,7 @@ def _with_options(parts: SplitResult, options: dict[str, str]) -> str:
 
 
 def _by_socket(parts: SplitResult, socket: str, options: dict[str, str]) -> str:
-    """The URL of the same database by a unix socket."""
+    """Return the URL of the same database through a Unix socket."""
     database = parts.path.strip("/")
     if database:
         options = {"db": database, **options}

@@ -1,6 +1,6 @@
-"""A person's look at a run from outside, through its nodes: who is there, how far, and the request to stop.
+"""Observes a run from outside, through its nodes: which workers are alive, their progress, and stop requests.
 
-A visitor comes with the credentials of one of the workers, and writes nothing but that request.
+An observer uses the credentials of one of the workers, and writes nothing but stop requests.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from peers.bus.redis.url import RedisUrl
 from peers.errors import BusError, MessageError
 from peers.types import Lease
 
-# How long a worker has to see the request; it looks with each renewal of its lease.
+# The TTL of a stop request. A worker checks for one at each lease renewal.
 REQUEST_S = 600
 MOST_AT_ONCE = 32
 
 
 @dataclass(frozen=True)
 class Sight:
-    """The traces of a worker at its node.
+    """A worker's status, as read from its node.
 
     Attributes:
-        lease: None where there is none: the worker has not come yet, or is gone.
-        news: its newest statistics and metrics, as `degan.storage.runs.journal` tells them; empty for none.
-        used_bytes, limit_bytes: the memory of its Redis, and the most that this may take; 0 for no limit.
-        why: why the node shows nothing; empty where it answers.
-        report: what it has left by `peers.bus.door.Bus.leave_report`; empty for none.
-        mark: what it has left by `peers.bus.door.Bus.mark_finished`; empty for none.
+        lease: None if the worker has not started yet, or has exited.
+        news: its latest statistics and metrics, as `degan.storage.runs.journal` publishes them; may be empty.
+        used_bytes, limit_bytes: the used memory and the memory limit of its Redis; 0 for no limit.
+        why: why the status could not be read; empty on success.
+        report: the value of `peers.bus.door.Bus.leave_report`; may be empty.
+        mark: the value of `peers.bus.door.Bus.mark_finished`; may be empty.
     """
 
     lease: Lease | None = None
@@ -51,12 +51,12 @@ class Sight:
 
 
 class Visitor:
-    """Looks at all workers of a run.
+    """Reads the status of all workers of a run.
 
     Args:
         run: name of the run.
         urls: each worker's Redis, in worker order.
-        access, run_key: as of `peers.bus.redis.bus.RedisBus`.
+        access, run_key: as in `peers.bus.redis.bus.RedisBus`.
 
     Raises:
         SetupError: a URL or the access cannot be used.
@@ -71,7 +71,7 @@ class Visitor:
         self._clients = {url: make_client(url, self._access) for url in self._workers}
 
     def look(self) -> list[Sight]:
-        """All workers, in their order."""
+        """Return the status of all workers, in worker order."""
         found: dict[int, Sight] = {}
         with ThreadPoolExecutor(min(MOST_AT_ONCE, len(self._clients))) as pool:
             for sights in pool.map(self._look_at, self._clients):
@@ -102,7 +102,7 @@ class Visitor:
         return f"{cause.seen}; {cause.fix}"
 
     def _opened(self, key: str, mark: bytes | None) -> bytes:
-        """A mark from before the run key was renewed does not open, which is no offence."""
+        """Decrypt a finish mark. One written under an earlier run key counts as missing, not as a violation."""
         cipher = self._authenticator.cipher(key)
         return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
 
@@ -115,12 +115,12 @@ class Visitor:
         return {}
 
     def ask_to_stop(self) -> list[int]:
-        """Ask all workers that are there to end together, and to save; returns those that were asked.
+        """Ask all live workers to save and stop together, and return those that were asked.
 
-        One is enough, because it tells the others: with the credentials of a worker only that one can be asked.
+        Reaching one is enough, because it informs the others. A worker's credentials can reach only that worker.
 
         Raises:
-            BusError: no node has taken the request.
+            BusError: no node accepted the request.
         """
         there = {worker: sight.lease for worker, sight in enumerate(self.look()) if sight.lease is not None}
         asked, refused = list[int](), ""

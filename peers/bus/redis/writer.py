@@ -1,8 +1,8 @@
-"""This worker's own streams, boards and state on its own node's Redis.
+"""Writes this worker's streams, boards and state to its own node's Redis.
 
-The stream id of an entry is its number, so an entry that Redis has already is refused, and a repeated publication
-changes nothing. XADD goes over a connection of `peers.bus.redis.resp`, which copies nothing. With a run key every entry
-is encrypted, and has a third field `s` with the cipher's count (`peers.bus.redis.cipher`).
+An entry's stream ID is its sequence number, so Redis rejects duplicates and publishing is idempotent. XADD uses a
+zero-copy connection of `peers.bus.redis.resp`. With a run key every entry is encrypted, and has a third field `s` with
+the nonce counter (`peers.bus.redis.cipher`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from peers.bus.redis.resp import Connection, ReplyError, bulks
 from peers.errors import LeaseExpiredError
 from peers.types import Buffer
 
-# How many bytes are gathered for one system call while more entries are being made.
+# How many bytes to buffer for one system call while more entries are being produced.
 SEND_BYTES = 1024 * 1024
-# Before the cause, where Redis refuses a transaction as a whole.
+# The prefix of the error when Redis rejects a whole transaction.
 ABORTED = "EXECABORT Transaction discarded because of: "
 
-# An entry with its id and the number for which it is encrypted, and how many entries the stream keeps with it.
+# The stream ID, the number that the cipher authenticates, header, payload, and the stream's MAXLEN.
 Stamped = tuple[bytes, int, bytes, Buffer, int]
 
 
@@ -36,14 +36,14 @@ class Writer:
     """Writes under this worker's keys; see `peers.bus.door.Bus`. Thread-safe.
 
     Args:
-        node: our own.
-        keys: of the run.
-        incarnation: our own.
+        node: this worker's own node.
+        keys: the run's Redis keys.
+        incarnation: this worker's incarnation.
         authenticator: encrypts the entries.
 
     Attributes:
-        sent_bytes: header and payload bytes so far, those of states too.
-        busy: is entered from the first byte sent to the last answer.
+        sent_bytes: total header and payload bytes, including states.
+        busy: entered from the first byte sent to the last reply.
     """
 
     def __init__(self, node: OwnNode, keys: Keys, incarnation: str, authenticator: Authenticator):
@@ -51,16 +51,16 @@ class Writer:
         self.busy = Busy()
         self._node, self._keys, self._worker, self._incarnation = node, keys, node.worker, incarnation
         self._authenticator = authenticator
-        # For the vectors; opened at the first append.
+        # The connection for vectors, opened at the first append.
         self._appender: Connection | None = None
         self._max_entries = self._least_entries = 1024
         # By stream: the number of the newest entry, and of the newest that Redis has acknowledged.
         self._sequences: dict[str, int] = {}
         self._kept: dict[str, int] = {}
-        # By board: how many entries of each round it has, and the newest round.
+        # By board: the entry count of each retained round, and the latest round.
         self._counts: dict[str, dict[int, int]] = {}
         self._posted: dict[str, int] = {}
-        # By key for how many seconds after our end it can be read, where that is longer than for the others.
+        # By key: the TTL in seconds, for keys that must outlive the default.
         self._lifetimes: dict[str, int] = {}
         self._counting = threading.Lock()
         # Numbers must reach Redis in order, whichever thread publishes.
@@ -73,11 +73,11 @@ class Writer:
         return self._sequences.get(self._keys.out(self._worker, self._incarnation), 0)
 
     def configure(self, max_entries: int, least_entries: int) -> None:
-        """Set how many entries a stream keeps, and how many are enough where Redis is full."""
+        """Set how many entries a stream retains normally, and when Redis is full."""
         self._max_entries, self._least_entries = max_entries, least_entries
 
     def lifetimes(self) -> dict[str, int]:
-        """The keys of everything that was written, and their seconds for EXPIRE."""
+        """Return the TTL in seconds of every key written so far."""
         names = self._keys.incarnation(self._worker), self._keys.state(self._worker, self._incarnation)
         every = dict.fromkeys([*names, *self._sequences.copy(), *self._posted.copy()], KEEP_S)
         return every | self._lifetimes
@@ -95,7 +95,7 @@ class Writer:
         if not note:
             self._node.insist(lambda: client.delete(key), "delete its mark")
             return
-        # The next incarnation lets the listed boards expire.
+        # The next incarnation expires the listed boards, so the kept ones are left out.
         listed = " ".join((self._incarnation, *(self._posted.keys() - self._lifetimes.keys())))
         value = bytes(self._authenticator.encrypt_field(key, "", note))
 
@@ -121,7 +121,7 @@ class Writer:
         with self._appending:
             newest = self._posted.get(key)
             if newest is None:
-                # Before the board has anything: the next incarnation has to find it.
+                # Register the board before writing to it, so that the next incarnation can find it.
                 name, value = self._keys.incarnation(self._worker), self.incarnation_value(key)
                 self._node.insist(lambda: self._node.client.set(name, value, ex=KEEP_S), "publish")
             if newest is None or round > newest:
@@ -132,7 +132,7 @@ class Writer:
     def clear(self, board: str = "") -> None:
         key = self._keys.board(self._worker, self._incarnation, board)
         with self._appending:
-            # Also a board whose only post has failed has a part of it.
+            # A board whose only post failed may still hold some entries.
             if self._counts.pop(key, None) is not None:
                 self._posted.pop(key, None)
                 self._kept.pop(key, None)
@@ -152,10 +152,10 @@ class Writer:
             self._kept[key] = self._sequences[key]
 
     def _append(self, key: str, entries: Iterable[Stamped], is_new: bool, is_round: bool = False) -> None:
-        """XADD with explicit ids, pipelined; Redis refuses an id that the stream already has.
+        """Send pipelined XADDs with explicit IDs. Redis rejects an ID that the stream already has.
 
         Args:
-            is_round: whether readers wait for all entries together; a small round comes to them in one answer.
+            is_round: whether readers need all entries together. A small round is then written as one transaction.
         """
         name, cipher, batch = key.encode(), self._authenticator.cipher(key), Batch()
         try:
@@ -174,12 +174,12 @@ class Writer:
                 batch.unite()
             self._node.insist(lambda: self._deliver(key, batch, is_last=True), "publish")
         except BaseException:
-            # Answers may still be on their way.
+            # Replies may still be pending.
             self.hang_up()
             raise
 
     def _deliver(self, key: str, batch: Batch, is_last: bool) -> None:
-        """Send the entries that are not sent yet; after the last, await the answers. Raises LeaseExpiredError."""
+        """Send the unsent entries, and after the last one wait for the replies. Raises LeaseExpiredError."""
         answers: list[Any] = []
         with self.busy:
             try:
@@ -190,7 +190,7 @@ class Writer:
                 self._appender.send(batch.pieces[batch.sent :])
                 batch.sent = len(batch.pieces)
                 batch.waiting_bytes = 0
-                # The answers are read one by one only where they differ from the expected text.
+                # Parse the replies individually only if they differ from the expected bytes.
                 if is_last and not self._appender.expect(b"".join(batch.answers)):
                     answers = batch.results([self._appender.read() for _ in batch.answers])
             except OSError as error:
@@ -201,17 +201,17 @@ class Writer:
             if isinstance(answer, ReplyError) and "equal or smaller" not in str(answer):
                 refused = refused or str(answer)
             elif refused and not isinstance(answer, ReplyError | int):
-                # Redis has not taken an entry before this one, and now it never will.
+                # Redis rejected an earlier entry, and can never accept it now that it has a later ID.
                 raise LeaseExpiredError(
                     f"the Redis of worker {self._worker} took an entry after it had refused one ({refused})"
                 )
         if refused:
-            # The next try sends all again, and looks the server's name up: this one may have become a replica.
+            # The retry resends everything and resolves the host again: this server may have become a replica.
             self.hang_up()
             raise redis.ResponseError(refused)
 
     def incarnation_value(self, *new_boards: str) -> str:
-        """Our incarnation and the keys of its boards, whose names only the patterns know."""
+        """Return this incarnation and the keys of its boards, whose names the next incarnation cannot derive."""
         return " ".join((self._incarnation, *self._posted.copy(), *new_boards))
 
     def hang_up(self) -> None:
@@ -221,12 +221,12 @@ class Writer:
             self._appender = None
 
     def check_all_kept(self) -> None:
-        """As `_check_kept`, for every stream and board."""
+        """Run `_check_kept` on every stream and board."""
         for key in self._kept.copy():
             self._check_kept(key)
 
     def _check_kept(self, key: str) -> None:
-        """After an outage: does Redis still have our published entries? A peer without them would wait for ever.
+        """Check after an outage that Redis still has the published entries; a peer would wait forever for lost ones.
 
         Raises:
             LeaseExpiredError: Redis has lost them, so this worker must join again with a peer's state.
@@ -239,11 +239,11 @@ class Writer:
             raise LeaseExpiredError(f"the Redis of worker {self._worker} has lost what this worker had published")
 
     def check_writable(self) -> None:
-        """Raise the server's error if it takes no writes: a replica may lack something that its primary has."""
+        """Raise the server's error if it is read-only: a replica may merely lag behind its primary."""
         self._node.client.expire(self._keys.incarnation(self._worker), KEEP_S)
 
     def make_room(self) -> None:
-        """Our Redis is full: keep only the entries that peers may still have to read, and none for replay."""
+        """Free memory in a full Redis: keep only the entries that peers may still need, and none for replay."""
         if self._max_entries == self._least_entries:
             return
         least = self._least_entries
@@ -274,12 +274,12 @@ class Writer:
 def _of_round(
     round: int, entries: Iterable[tuple[bytes, Buffer]], kept: int, counts: dict[int, int]
 ) -> Iterator[Stamped]:
-    """The entries of a round of a board, and how many the board keeps with each of them.
+    """Yield the entries of a board's round, each with the MAXLEN that retains the last `kept` rounds.
 
     Args:
-        kept: this round and the `kept` - 1 numbers before it stay.
-        counts: how many entries the board has of each round; kept up to date. By MINID Redis would do the sum, from
-            version 6.2 on.
+        kept: this round and the `kept` - 1 round numbers before it are retained.
+        counts: the board's entry count for each round, updated in place. MINID would make this unnecessary, but needs
+            Redis 6.2.
     """
     for old in [number for number in counts if number <= round - kept]:
         del counts[old]
@@ -290,7 +290,7 @@ def _of_round(
 
 
 def xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
-    """The beginning of XADD for an entry, up to its id.
+    """Encode the start of an XADD command, up to the ID.
 
     Args:
         kept: how many entries stay in the stream, this one included.
@@ -299,10 +299,10 @@ def xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
 
 
 class Batch:
-    """Commands of one publication, as pieces for the wire; kept for another try until all are answered.
+    """The encoded commands of one publish call, kept for a retry until all are acknowledged.
 
     Attributes:
-        answers: the answers of Redis if it takes every command.
+        answers: the expected replies if Redis accepts every command.
     """
 
     def __init__(self) -> None:
@@ -315,7 +315,7 @@ class Batch:
         """Add an entry of a stream.
 
         Args:
-            begin: XADD up to the id, as `xadd` makes it.
+            begin: the result of `xadd`.
         """
         id_text, with_count = bulks(item_id), b"" if count is None else bulks(b"s", count)
         head = b"%b%b$1\r\nh\r\n$%d\r\n%b\r\n%b$1\r\nd\r\n$%d\r\n"
@@ -327,14 +327,14 @@ class Batch:
         self.waiting_bytes += len(head) + sum(map(len, rest))
 
     def unite(self) -> None:
-        """Make one transaction of all commands, so that a reader who waits gets all entries in one answer."""
+        """Wrap all commands in one transaction, so that a blocked reader gets all entries in one reply."""
         count = len(self.answers)
         self.pieces = [b"*1\r\n$5\r\nMULTI\r\n", *self.pieces, b"*1\r\n$4\r\nEXEC\r\n"]
         self.answers = [b"+OK\r\n", *[b"+QUEUED\r\n"] * count, b"*%d\r\n" % count + b"".join(self.answers)]
         self._is_transaction = True
 
     def results(self, answers: list[Any]) -> list[Any]:
-        """The results of the commands, from as many answers as expected; one error where Redis has refused them all."""
+        """Extract the commands' results from the replies; a single error if Redis aborted the transaction."""
         *earlier, last = answers
         if not self._is_transaction:
             return answers
