@@ -99,13 +99,15 @@ class Averaging:
             # The message omits the value, which may contain a password.
             raise SetupError("`urls` must be a list with each worker's Redis URL, not a single string")
         if worker not in range(len(urls)):
-            raise SetupError(f"worker {worker!r}: there are {len(urls)} workers, from 0 on")
+            raise SetupError(
+                f"`worker` must be at least 0 and less than {len(urls)}, the length of `urls`, but is {worker!r}"
+            )
         if values is None and module is None:
-            raise SetupError("there is nothing to average: give a network as `module`, or an array as `values`")
+            raise SetupError("there is nothing to average: pass a network as `module`, or an array as `values`")
         if values is not None and module is not None:
-            raise SetupError("`values` and `module` are both given: leave one of them out")
+            raise SetupError("`values` and `module` are both given; pass only one of them")
         if codec not in CODECS:
-            raise SetupError(f"`codec` is {codec!r}; there are {', '.join(CODECS)}")
+            raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
         self._tensors = None if module is None else Tensors(module)
         self.values = _array_of(values) if self._tensors is None else self._tensors.values
         self.round = 0
@@ -115,7 +117,10 @@ class Averaging:
         near = who.acquaintances(worker)
         later = [peer for peer in who.ever(worker) if peer not in near]
         if min_peers > len(near) + len(later):
-            raise SetupError(f"`min_peers` is {min_peers}, and worker {worker} has {len(near) + len(later)} neighbours")
+            raise SetupError(
+                f"`min_peers` is {min_peers}, but worker {worker} has only {len(near) + len(later)} neighbours; lower "
+                "it"
+            )
         agreed = {
             "values": list(self.values.shape) if self._tensors is None else str(self._tensors),
             "codec": codec,
@@ -235,10 +240,10 @@ def _array_of(values: Any) -> np.ndarray:
         array = np.array(values, np.float32)
     except (TypeError, ValueError, RuntimeError) as error:
         raise SetupError(
-            f"`values` is not an array of numbers ({error}); give a network or tensors as `module`"
+            f"`values` is not an array of numbers ({error}); pass a network or tensors as `module`"
         ) from None
     if not array.size:
-        raise SetupError("no values: there is nothing to average")
+        raise SetupError("`values` is empty, so there is nothing to average; pass at least one number")
     return array
 
 
@@ -248,5 +253,5 @@ def _rounds_of(state: Mapping[str, Any] | None) -> list[int]:
         return []
     rounds = state.get("rounds") if isinstance(state, Mapping) else None
     if not isinstance(rounds, list) or not rounds or not all(isinstance(round, int) and round >= 0 for round in rounds):
-        raise SetupError("`resume` takes the result of `state`, as it was when the checkpoint was written")
+        raise SetupError("`resume` is not a valid state; pass the unchanged result of `state` from the checkpoint")
     return sorted(rounds)

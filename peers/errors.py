@@ -63,7 +63,9 @@ class DuplicateError(SetupError):
     code = "duplicate"
 
     def __init__(self, worker: int, host: str, pid: int):
-        fix = fix_for(self.code, "give this one another number, stop that one first, or replace it with {take_over}")
+        fix = fix_for(
+            self.code, "give this worker another number, stop that process first, or replace it with {take_over}"
+        )
         super().__init__(f"worker {worker} is already running on {host.split('/', 1)[0]} as process {pid}; {fix}")
         self.worker, self.host, self.pid = worker, host, pid
 

@@ -31,8 +31,8 @@ class Wording(NamedTuple):
 # The terms that are more than the name of an argument.
 PHRASES = {
     "run_key": "run key (`access`)",
-    "own_users": "make users that write under their own keys only",
-    "new_files": "make new files for `access`",
+    "own_users": "create Redis users that can write only under their own keys",
+    "new_files": "create new files for `access`",
     "start_with_tls": "start it with TLS",
 }
 # Process-wide, not thread-local, because a bus's threads also write messages. The last element applies.

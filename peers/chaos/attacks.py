@@ -36,7 +36,7 @@ class Attack:
 
     def __init__(self, name: str):
         if name not in NAMES:
-            raise ValueError(f"unknown attack {name!r}")
+            raise ValueError(f"unknown attack {name!r}; expected one of {', '.join(NAMES)}")
         self.name = name
         # The last honest values, for `small_enough`.
         self._seen: deque[np.ndarray] = deque(maxlen=REMEMBERED)

@@ -198,7 +198,7 @@ def _parsed(item: str) -> Fault:
     if step is None and (is_redis or action not in STANDING):
         raise _wrong(item, f"a step, as in {match['who']}{match['number']}@step12:{action}")
     if step is not None and action == "attack":
-        raise _wrong(item, "no step: an attack holds from the beginning on")
+        raise _wrong(item, "no step, because an attack applies from the start")
     if action in DISK:
         hook = hook or SAVING
         if hook != SAVING:

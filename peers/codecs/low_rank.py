@@ -59,9 +59,9 @@ class LowRank(Codec):
 
     def __init__(self, shapes: Sequence[tuple[int, ...]], rank: int):
         if rank not in RANKS:
-            raise ValueError(f"no rank {rank}; there are {', '.join(map(str, RANKS))}")
+            raise ValueError(f"the rank must be one of {', '.join(map(str, RANKS))}, but is {rank}")
         if not shapes:
-            raise ValueError(f"rank{rank} writes the weight tensors of a model, and their `shapes` are missing")
+            raise ValueError(f"rank{rank} encodes the weight tensors of a model, but their `shapes` are missing")
         self.name = f"rank{rank}"
         self._shapes = tuple(shapes)
         self._rank = rank
@@ -99,7 +99,7 @@ class LowRank(Codec):
 
     def pieces(self, whole: Slice) -> Iterator[Slice]:
         if whole != Slice(0, self.chunk_values):
-            raise ValueError(f"{self.name} writes a whole vector of {self.chunk_values} values, not {whole}")
+            raise ValueError(f"{self.name} encodes only a whole vector of {self.chunk_values} values, not {whole}")
         yield from self._pieces
 
     def at(self, piece: Slice) -> Codec:

@@ -61,7 +61,7 @@ class Segments(Codec):
 
     def pieces(self, whole: Slice) -> Iterator[Slice]:
         if whole != Slice(0, self.chunk_values):
-            raise ValueError(f"{self.name} writes a whole vector of {self.chunk_values} values, not {whole}")
+            raise ValueError(f"{self.name} encodes only a whole vector of {self.chunk_values} values, not {whole}")
         yield from self._pieces
 
     def at(self, piece: Slice) -> Codec:

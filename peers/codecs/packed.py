@@ -54,5 +54,5 @@ def unpack(packed: Buffer, size: int) -> bytes:
         if zstandard.frame_content_size(packed) == size:
             return zstandard.ZstdDecompressor().decompress(packed, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise MessageError("malformed", f"a payload that zstd cannot read: {error}") from None
-    raise MessageError("malformed", f"a compressed payload of another size than {size}")
+        raise MessageError("malformed", f"zstd cannot decompress the payload: {error}") from None
+    raise MessageError("malformed", f"the payload does not decompress to the expected {size} bytes")

@@ -58,7 +58,7 @@ class Int8(Codec):
 
     def __init__(self, rounding: str = "nearest"):
         if rounding not in ROUNDINGS:
-            raise ValueError(f"unknown rounding {rounding!r}; there are {', '.join(ROUNDINGS)}")
+            raise ValueError(f"unknown rounding {rounding!r}; expected one of {', '.join(ROUNDINGS)}")
         self._is_stochastic = rounding == "stochastic"
         # Stochastic rounding can always round up; this margin keeps the code from exceeding 127.
         self._steps = np.float32(127 * (1 - 2**-20) if self._is_stochastic else 127)

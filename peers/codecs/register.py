@@ -57,7 +57,7 @@ def build(
         **{f"rank{rank}": functools.partial(LowRank, shapes, rank) for rank in RANKS},
     }
     if name not in codecs:
-        raise ValueError(f"unknown codec {name!r}; there are {', '.join(codecs)}")
+        raise ValueError(f"unknown codec {name!r}; expected one of {', '.join(codecs)}")
     return codecs[name]()
 
 

@@ -112,7 +112,7 @@ def topk(fraction: float) -> Sparse:
         ValueError: the fraction is not in (0, 1].
     """
     if not 0 < fraction <= 1:
-        raise ValueError(f"topk sends a fraction of the values in (0, 1], not {fraction}")
+        raise ValueError(f"the fraction of topk must be in (0, 1], but is {fraction}")
     return Sparse(fraction, Raw(), rest=0.0, block=min(2**16, int(43_690 / fraction)))
 
 
@@ -186,4 +186,4 @@ def _unpack(payload: Buffer, size: int, count: int) -> np.ndarray:
             positions += row.astype(np.int64) << bit
         if positions[-1] < size and (positions[1:] > positions[:-1]).all():
             return positions
-    raise MessageError("malformed", f"the positions of topk do not ascend below {size}")
+    raise MessageError("malformed", f"the positions of topk must be ascending and less than {size}")

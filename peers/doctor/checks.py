@@ -48,15 +48,15 @@ def mode(node: Node) -> Finding:
         # A server before Redis 6 does not know HELLO.
         name, role = str(node.info()["redis_mode"]), str(node.info()["role"])
     if name == "sentinel":
-        fix = f"name the server that it watches in {term('urls')}: redis-cli SENTINEL get-master-addr-by-name NAME"
+        fix = f"use the server that it monitors in {term('urls')}: redis-cli SENTINEL get-master-addr-by-name NAME"
         return Finding("mode", FAIL, "it is a Redis Sentinel, which keeps no data", fix)
     if name == "cluster":
-        fix = f"name a plain server in {term('urls')} (cluster-enabled no)"
+        fix = f"use a standalone server in {term('urls')} (cluster-enabled no)"
         return Finding("mode", FAIL, "it is a node of a Redis Cluster, which spreads its keys over several nodes", fix)
     # Old versions say slave.
     if role in ("replica", "slave"):
-        fix = f"name its primary in {term('urls')}, or redis-cli REPLICAOF NO ONE"
-        return Finding("mode", FAIL, "it is a replica, which takes no entries of a worker", fix)
+        fix = f"use its primary in {term('urls')}, or run redis-cli REPLICAOF NO ONE"
+        return Finding("mode", FAIL, "it is a read-only replica", fix)
     return Finding("mode", OK, printable(f"{name}, {role or 'of no role'}"))
 
 
@@ -67,7 +67,9 @@ def packets(node: Node) -> Finding:
     node.may("PING", "-" * LARGE_BYTES)
     if node.gone:
         fix = "set a smaller MTU on both hosts, as in: ip link set dev DEVICE mtu 1280"
-        return Finding("packets", FAIL, "small messages arrive and large ones do not, as through some tunnels", fix)
+        return Finding(
+            "packets", FAIL, "small messages arrive but large ones do not, as happens with some tunnels", fix
+        )
     return Finding("packets", OK, "small and large messages arrive")
 
 
@@ -93,7 +95,9 @@ def version(node: Node) -> Finding:
     if major < STREAMS_SINCE:
         return Finding("version", FAIL, f"{seen}, which has no streams", "install Redis 7 or newer")
     if major < OWN_KEYS_SINCE:
-        return Finding("version", WARN, f"{seen}; own-key users need 7", "install Redis 7 or newer")
+        return Finding(
+            "version", WARN, f"{seen}; users restricted to their own keys need version 7", "install Redis 7 or newer"
+        )
     return Finding("version", OK, seen)
 
 
@@ -109,13 +113,15 @@ def clients(node: Node) -> Finding:
             ours = client_name(node.visit.run, 0).removesuffix("0")
             there = node.ask("CLIENT LIST")
             others = sum(int(one["age"]) > 0 and not one["name"].startswith(ours) for one in there)
-    seen = f"maxclients is {limit}; this run needs {needed}" + (f", and others have {others}" if others else "")
+    seen = f"maxclients is {limit}; this run needs {needed}" + (f", and other clients use {others}" if others else "")
     if limit < needed + others:
         fix = f"{_set(node, 'maxclients', needed + others)} (its `ulimit -n` must be 32 above that)"
         return Finding("clients", FAIL, seen, f"{fix}, or give some workers another Redis")
     if limit < 2 * needed + others:
         fix = _set(node, "maxclients", 2 * needed + others)
-        return Finding("clients", WARN, f"{seen}; after a cut of the network the old ones count for minutes too", fix)
+        return Finding(
+            "clients", WARN, f"{seen}; after a network outage, stale connections also count for several minutes", fix
+        )
     return Finding("clients", OK, seen)
 
 
@@ -135,7 +141,7 @@ def access(node: Node) -> Finding:
         return Finding("access", WARN, f"{who}, no password: anybody who reaches the port can write", fix)
     if open_commands:
         return Finding("access", WARN, f"{who} may use {', '.join(open_commands)}: more than training needs", advice)
-    return Finding("access", OK, f"{who}; CONFIG, EVAL and ACL are closed to it")
+    return Finding("access", OK, f"{who}; CONFIG, EVAL and ACL are denied to it")
 
 
 def reading(node: Node) -> Finding:
@@ -198,13 +204,15 @@ def _rights(node: Node) -> Finding:
         seen = printable(f"{name} fails: {why}" + (f": {known.seen}" if known else ""))
         return Finding("writing", FAIL, seen, known.fix if known else "check the server's log")
     if not may_not:
-        return Finding("writing", OK, f"all that a worker needs under {prefix}")
+        return Finding("writing", OK, f"has all permissions that a worker needs under {prefix}")
     wanted, rights, seen = may_not, "%RW", f"may not {', '.join(may_not)} under {prefix}"
     if not node.visit.is_own:
         wanted, rights = [name for name in may_not if name in READING], "%R"
         seen = f"may not even read ({', '.join(wanted)}) under {prefix}"
     if not wanted:
-        return Finding("writing", OK, f"may read under {prefix} and not write: right for another host's node")
+        return Finding(
+            "writing", OK, f"may read but not write under {prefix}, which is correct for another host's node"
+        )
     named = " ".join(f"+{name.lower()}" for name in wanted)
     return Finding("writing", FAIL, seen, printable(f"redis-cli ACL SETUSER {node.user} '{rights}~{prefix}*' {named}"))
 
@@ -236,7 +244,7 @@ def maxmemory(node: Node) -> Finding:
     need = f"this run needs {mib(needed_bytes)}, others hold {mib(others_bytes)}"
     raised = partial(_set, node, "maxmemory", f"{-(-wanted_bytes // 2**20)}mb")
     if system_bytes and wanted_bytes > system_bytes:
-        fix = f"use fewer workers a node, smaller {term('replay_bytes')}, or more memory"
+        fix = f"use fewer workers per node, a smaller {term('replay_bytes')}, or more memory"
         return Finding("maxmemory", FAIL, f"the host has {mib(system_bytes)}; {need}", fix)
     if not limit_bytes:
         fix = f"{raised()} keeps Redis from filling the host's memory"
@@ -273,7 +281,7 @@ def output_buffer(node: Node) -> Finding:
     if not hard and not soft:
         return Finding("output buffer", WARN, "no limit: a reader that hangs fills the server's memory", fix())
     if 0 < hard < largest_bytes:
-        seen = f"{mib(hard)}, and an answer of this run has up to {mib(largest_bytes)}: every reader is cut off"
+        seen = f"{mib(hard)}, but a reply in this run has up to {mib(largest_bytes)}: every reader is cut off"
         return Finding("output buffer", FAIL, seen, fix())
     if 0 < hard < LEAST_BUFFER_BYTES:
         return Finding("output buffer", WARN, f"{mib(hard)}: readers that are a little behind are cut off", fix())
@@ -304,7 +312,7 @@ def persistence(node: Node) -> Finding:
     if stops and info.get("rdb_last_bgsave_status", "ok") != "ok":
         seen = "its last snapshot failed, and so it refuses writes"
         return Finding("persistence", FAIL, seen, f"free disk space, or {fix}")
-    seen = f"snapshots: a crash loses what came since the last; {after}"
+    seen = f"snapshots: a crash loses everything since the last snapshot; {after}"
     if stops:
         return Finding("persistence", WARN, f"{seen}; a full disk stops all writes", f"{fix}, or CONFIG SET save ''")
     return Finding("persistence", OK, seen)
@@ -323,10 +331,10 @@ def clock(node: Node) -> Finding:
         samples.append((after - before, seconds + microseconds / 1e6 - (before + after) / 2))
     # The sample with the shortest round trip has the smallest error.
     _, offset_s = min(samples)
-    seen = f"{abs(offset_s):.3f} s {'ahead of' if offset_s > 0 else 'behind'} ours"
+    seen = f"{abs(offset_s):.3f} s {'ahead of' if offset_s > 0 else 'behind'} this host"
     if abs(offset_s) <= MAX_OFFSET_S:
         return Finding("clock", OK, seen)
-    fix = "training needs no equal clocks, but logs read side by side do: timedatectl set-ntp true"
+    fix = "training does not need synchronised clocks, but comparing logs does: timedatectl set-ntp true"
     return Finding("clock", WARN, seen, fix)
 
 
@@ -341,6 +349,9 @@ def round_trip(node: Node) -> Finding:
     seen = f"{1000 * median_s:.2f} ms (median of {len(times_s)}, worst {1000 * max(times_s):.2f} ms)"
     if median_s > FAR_S:
         return Finding(
-            "round trip", WARN, seen, f"far away: {term('slack')} of 2 or more hides it, where the mode has one"
+            "round trip",
+            WARN,
+            seen,
+            f"high latency: {term('slack')} of 2 or more hides it, in modes that have that setting",
         )
     return Finding("round trip", OK, seen)

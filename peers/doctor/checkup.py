@@ -117,7 +117,7 @@ def unreachable(check: str, error: SetupError, address: str) -> Finding:
     if isinstance(error, UnreachableError):
         return Finding(check, FAIL, printable(f"{address}: {error.seen}"), printable(error.fix))
     return Finding(
-        check, FAIL, printable(f"{address}: not asked: {error}"), fix_for("certificate_expired", "{new_files}")
+        check, FAIL, printable(f"{address}: not checked: {error}"), fix_for("certificate_expired", "{new_files}")
     )
 
 
@@ -126,7 +126,7 @@ def _findings_of(check: Check, node: Node) -> list[Finding]:
     try:
         answer = check(node)
     except UnseenError as error:
-        return [Finding(name, WARN, printable(f"cannot be seen ({error})"))]
+        return [Finding(name, WARN, printable(f"cannot be checked ({error})"))]
     except (KeyError, ValueError, TypeError, IndexError, AttributeError):
-        return [Finding(name, WARN, "cannot be seen (not a valid Redis reply)")]
+        return [Finding(name, WARN, "cannot be checked (not a valid Redis reply)")]
     return [answer] if isinstance(answer, Finding) else answer

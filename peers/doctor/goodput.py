@@ -61,7 +61,7 @@ def goodput(node: Node) -> Finding:
         seen.append(f"below {8 * packing_bytes_s / 1e6:,.0f} Mbit/s the codec int8_zstd takes less time than int8")
     if wire_s <= SLOW_S:
         return Finding("goodput", OK, printable("; ".join(seen)))
-    fix = f"where that is longer than a step computes, send less: {term('codec')} has what each codec sends"
+    fix = f"if that exceeds the compute time of a step, send less with another {term('codec')}"
     return Finding("goodput", WARN, printable("; ".join(seen)), fix)
 
 

@@ -33,7 +33,7 @@ def run(node: Node) -> list[Finding]:
             expected.append(_holder(node, lease))
             node.leases.append(lease)
         elif not visit.is_dead(lease):
-            seen = f"{_who(lease)} holds its lease here, and {term('urls')} names another node for it"
+            seen = f"{_who(lease)} holds its lease here, but {term('urls')} names another node for it"
             misplaced.append(Finding("run", FAIL, printable(seen), f"give all hosts the same {term('urls')}"))
     strangers = [
         Finding("run", FAIL, f"worker {worker}: {why}")
@@ -54,8 +54,8 @@ def _holder(node: Node, lease: Lease) -> Finding:
     left_s = node.ask("PTTL", node.keys.lease(lease.worker)) / 1000
     silent_s = max(0.0, visit.lease_s - left_s)
     if visit.is_dead(lease) or silent_s > 2 * visit.beat_s + 1:
-        seen = f"a dead one's lease: {_who(lease)}, at step {lease.step}, silent for {silent_s:.0f} s"
-        fix = f"nothing to do: it ends by itself in {max(0.0, left_s):.0f} s"
+        seen = f"a dead worker's lease: {_who(lease)}, at step {lease.step}, silent for {silent_s:.0f} s"
+        fix = f"nothing to do: it expires in {max(0.0, left_s):.0f} s"
         return Finding("run", WARN, printable(seen), fix)
     seen = f"{lease.phase}: {_who(lease)}, since step {lease.since}, now at step {lease.step}"
     return Finding("run", OK, printable(seen))

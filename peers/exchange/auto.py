@@ -166,7 +166,7 @@ class AutoParts:
         for round, worker, proposal in plain["proposals"]:
             self.note(int(worker), int(round), float(proposal))
         if plain["parts"] not in CHOICES:
-            raise ValueError(f"{plain['parts']} parts are no choice")
+            raise ValueError(f"the number of parts must be one of {CHOICES}, but is {plain['parts']}")
         return schedule.changed(plain["parts"], int(plain["since"]))
 
 

@@ -143,7 +143,7 @@ class Exchange:
 
     def _join(self, start: Start, sizes: dict[str, int], load: Load | None) -> None:
         """Request the helper's state, and adopt its weights, round and cursors."""
-        assert start.helper is not None and load is not None, "a join has a helper and somewhere to put its state"
+        assert start.helper is not None and load is not None, "a join needs a helper and a load function"
         helper, incarnation = start.helper, start.incarnations[start.helper]
         self._log(f"the others are training; asking worker {helper} for its state")
         layout = layout_of(self._layout.fingerprint, with_rule(sizes, self._rule.shared_sizes()))
@@ -161,7 +161,7 @@ class Exchange:
             self._rule.load_shared(shared, found.rule, helper, found.round, found.applied)
             load(own, found.values)
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-            raise MessageError("malformed", f"the state of worker {helper}: {error}") from None
+            raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
         self._log(f"took the state of worker {helper} at round {self._round}")
 
     def serve(self, make_state: Callable[[], tuple[Vectors, dict[str, Any]]]) -> None:
@@ -245,7 +245,7 @@ class Exchange:
         through = self._rule.through(round, is_synchronous)
         self.roster.until(
             lambda: not self._lent and self._rule.is_ready(through),
-            lambda: f"our own round {self._round} to be published",
+            lambda: f"this worker's own round {self._round} to be published",
         )
         return through, len(sharers)
 

@@ -216,7 +216,7 @@ class ParameterRule:
         if are_weights:
             average = self._average([term for term, _ in terms], part)
         else:
-            assert reference is not None, "only differences need one"
+            assert reference is not None, "differences need a reference"
             changes = [minus(term, reference) if is_whole else term for term, is_whole in terms]
             average = self._reduce(changes) if changes else None
         if average is None or longest * len(terms) > HUGE and not is_finite(average):
@@ -237,7 +237,7 @@ class ParameterRule:
             return
         own = mine.values - reference if mine.is_whole else mine.values
         if is_lost:
-            assert reference is not None, "only differences come here"
+            assert reference is not None, "differences need a reference"
             remote.write(values, part, reference)
             own = np.float32(0)
         self._correct(round, part, values, average - own, average)

@@ -41,7 +41,7 @@ class GradientWindow:
     def pass_through_remote(self, part: Slice, gradient: np.ndarray | Remote) -> Callable[[], np.ndarray]:
         """Like `pass_through`, with the window on the gradient's device. Returns a function that waits for the part."""
         if isinstance(gradient, np.ndarray):
-            assert self._remote is not None, "the first such gradient is remote"
+            assert self._remote is not None, "the window must already be remote"
             gradient = self._remote.beside(gradient)
         if part.size == gradient.size and not self.is_dirty:
             return gradient.read(part)

@@ -155,7 +155,7 @@ class Neighbours:
 
     def _take_over(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
         """Load the helper's state, and return its round."""
-        assert start.helper is not None and load is not None, "a join has a helper and somewhere to put its state"
+        assert start.helper is not None and load is not None, "a join needs a helper and a load function"
         helper = start.helper
         self._log(f"the others are training; asking worker {helper} for its state")
         # The helper reads the request from this worker's lease.
@@ -170,7 +170,7 @@ class Neighbours:
             if stop_at is not None:
                 self.roster.stop(int(stop_at))
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-            raise MessageError("malformed", f"the state of worker {helper}: {error}") from None
+            raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
         self._log(f"took the state of worker {helper} at round {round}")
         return round
 

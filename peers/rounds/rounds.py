@@ -229,7 +229,7 @@ class Rounds:
                     has_failed = True
                     continue
                 if posted is not None or is_last:
-                    raise StalledError(f"worker {sender} has no state of round {round} any more")
+                    raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 patience.go_on()
 
     def has_gone_on(self, announced: Received) -> bool:

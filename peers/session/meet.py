@@ -244,8 +244,8 @@ class Rendezvous:
         here = max(1, len(self._heard))
         if away := sorted(set(self._finished) - self._heard):
             return (
-                f"because worker {_names(away)} has the final model, and this one cannot get it here; one that has "
-                "finished must run its command again, and this one needs the same classes and code"
+                f"because worker {_names(away)} has the final model, which this worker cannot get yet; a finished "
+                "worker must run its command again, and this worker needs the same classes and code"
             )
         if self._begin_with is None or here >= self._begin_with:
             return passed
@@ -373,7 +373,7 @@ class Rendezvous:
             f"worker {self._bus.worker} has checkpoints of steps {checkpoints or 'none'}, but "
             + ", ".join(f"worker {peer} of {steps or 'none'}" for peer, steps in theirs.items())
             + (" (other workers not shown)" if len(theirs) + 1 < len(self._everybody) else "")
-            + f"; start all with {term('resume')} and a step that all have, or all without"
+            + f"; start all workers with {term('resume')} from a step that all have, or start all without it"
         )
 
     def _absent(self, leases: dict[int, Lease | None], missing: list[int]) -> AbsentError:
@@ -411,9 +411,10 @@ class Rendezvous:
         unaware = self._unaware(leases)
         if unaware:
             who = (
-                f"worker {_names(unaware)} is here and still waits: it looks for worker {self._bus.worker}, or another"
+                f"worker {_names(unaware)} is here but still waits: it looks for worker {self._bus.worker} or another "
+                "worker"
             )
-            signs = [f"{who}, in another place than the one in this worker's {term('urls')}"]
+            signs = [f"{who} at a different address than the one in this worker's {term('urls')}"]
         else:
             signs = self._bus.sightings(missing)
         # Remember the hints: the other worker times out at about the same time, and its traces disappear.

@@ -34,7 +34,10 @@ class Sender:
             StalledError: the queue stayed full for `timeout_s`.
         """
         if not self._room.acquire(timeout=timeout_s):
-            raise StalledError(f"{MOST_JOBS} jobs have waited for {timeout_s:g} s")
+            raise StalledError(
+                f"the send queue has been full ({MOST_JOBS} messages) for {timeout_s:g} s; check this worker's Redis "
+                "and network"
+            )
         if not self._is_over:
             self._newest = self._pool.submit(self._run, job)
 

@@ -87,7 +87,7 @@ def read_state(
             vectors[received.kind] = received.values
     if vectors.keys() != set(names):
         found = ", ".join(sorted(vectors)) or "nothing"
-        raise MessageError("layout", f"a state of {found}, where {', '.join(sorted(names))} is expected")
+        raise MessageError("layout", f"expected a state with the vectors {', '.join(sorted(names))}, got {found}")
     return vectors, values
 
 

@@ -239,7 +239,7 @@ def pieces(edges: Edges) -> list[tuple[int, ...]]:
 def described(groups: list[tuple[int, ...]]) -> str:
     """Format a graph's first components for a message, as in `2 components: 0, 1, 2 | 3, 4`."""
     shown = [", ".join(map(str, group[:SHOWN])) + ", ..." * (len(group) > SHOWN) for group in groups[:SHOWN]]
-    return f"{len(groups)} pieces: {' | '.join(shown)}{' | ...' * (len(groups) > SHOWN)}"
+    return f"{len(groups)} components: {' | '.join(shown)}{' | ...' * (len(groups) > SHOWN)}"
 
 
 def chance_connected(workers: int, p: float) -> float:

@@ -378,12 +378,14 @@ def _sides(workers: int, shape: tuple[int, int] | None) -> tuple[int, int]:
         height = next(side for side in range(math.isqrt(workers), 0, -1) if workers % side == 0)
         if height == 1 < workers:
             raise GraphError(
-                f"graph: {workers} workers form no torus, because {workers} is prime; use a ring, or another "
+                f"graph: {workers} workers cannot form a torus, because {workers} is prime; use a ring, or another "
                 "number of workers"
             )
         return workers // height, height
     if min(shape) < 1 or math.prod(shape) != workers:
-        raise GraphError(f"graph: a torus of shape {shape[0]} x {shape[1]} does not have {workers} workers")
+        raise GraphError(
+            f"graph: a torus of shape {shape[0]} x {shape[1]} does not have {workers} workers; change the shape"
+        )
     return shape
 
 
@@ -400,7 +402,7 @@ def _check(kind: str, workers: int, degree: int | None, p: float | None, is_dyna
     if kind in ("regular", "small_world", "epidemic"):
         _check_degree(kind, workers, degree)
     if kind in ("small_world", "erdos_renyi") and (p is None or not 0 <= p <= 1):
-        raise GraphError(f"graph: {kind} needs a chance p from 0 to 1")
+        raise GraphError(f"graph: {kind} needs a probability p from 0 to 1")
     if kind == "erdos_renyi" and p is not None and edges.chance_connected(workers, p) < LEAST_CHANCE:
         least = next(k / 100 for k in range(1, 101) if edges.chance_connected(workers, k / 100) >= LEAST_CHANCE)
         raise GraphError(
@@ -412,16 +414,19 @@ def _check_degree(kind: str, workers: int, degree: int | None) -> None:
     if degree is None or degree < 1:
         raise GraphError(f"graph: {kind} needs a degree of at least 1")
     if degree >= workers:
-        raise GraphError(f"graph: degree {degree} needs at least {degree + 1} workers, and there are {workers}")
+        raise GraphError(f"graph: degree {degree} needs at least {degree + 1} workers, but there are {workers}")
     if kind == "small_world" and degree % 2:
-        raise GraphError(f"graph: half of a small_world's degree lies on each side, so it must be even, not {degree}")
+        raise GraphError(
+            f"graph: the degree of small_world must be even, not {degree}, because half of the neighbours are on each "
+            "side"
+        )
     if kind == "regular" and workers * degree % 2:
         raise GraphError(
-            f"graph: {workers} workers cannot have {degree} neighbours each, because {workers} x {degree} is odd; "
-            f"take degree {degree - 1} or {degree + 1}, or one worker more"
+            f"graph: {workers} workers cannot have {degree} neighbours each, because {workers} x {degree} is odd; use "
+            f"degree {degree - 1} or {degree + 1}, or one more worker"
         )
     if kind == "regular" and degree == 1 and workers > 2:
-        raise GraphError(f"graph: with degree 1 the {workers} workers are in pairs, and not connected; take 2 or more")
+        raise GraphError(f"graph: with degree 1 the {workers} workers form pairs that are not connected; use 2 or more")
 
 
 def _distance(weights: np.ndarray) -> float:

@@ -64,8 +64,8 @@ def edges_of(rows: Iterable[Row], workers: int, name: str) -> Listed:
     if len(neighbours) != len(edges) and not _has_both_directions(rows, neighbours):
         line, words = rows[0]
         raise GraphError(
-            f"graph: {name}, line {line}: is {words[2]} a neighbour of {words[0]}, or the weight of an edge? Write one "
-            f"edge a line, such as: {words[0]} {words[1]}"
+            f"graph: {name}, line {line}: {words[2]} could be a neighbour of {words[0]} or the weight of an edge; "
+            f"write one edge per line, such as: {words[0]} {words[1]}"
         )
     return Listed(neighbours, False)
 
@@ -102,11 +102,11 @@ def _edges(rows: list[Row], workers: int, name: str) -> Edges:
     if not is_there.all():
         missing = int(np.flatnonzero(~is_there)[0])
         raise GraphError(
-            f"graph: {name} has {is_there.sum()} of the {workers} workers, and no worker {missing}; add its edges"
+            f"graph: {name} has only {is_there.sum()} of the {workers} workers, and no worker {missing}; add its edges"
         )
     ends = np.reshape(pairs, (-1, 2))
     edges = Edges(workers, ends, ends[:, ::-1])
     groups = pieces(edges)
     if len(groups) > 1:
-        raise GraphError(f"graph: {name} is in {described(groups)}; add an edge between them")
+        raise GraphError(f"graph: {name} has {described(groups)}; add an edge between them")
     return edges

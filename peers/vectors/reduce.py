@@ -56,7 +56,7 @@ def build(rule: str, byzantine: int = 1) -> Reduce:
         case "mean" | "sum":
             return mean
         case _:
-            raise ValueError(f"unknown rule {rule!r}; there are mean, {', '.join(RULES)}")
+            raise ValueError(f"unknown rule {rule!r}; expected one of mean, {', '.join(RULES)}")
 
 
 def mean(vectors: list[np.ndarray]) -> np.ndarray:

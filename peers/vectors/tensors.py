@@ -32,9 +32,7 @@ class Tensors:
         is_kept = _is_module(module) or isinstance(module, Mapping)
         if not is_kept and (not isinstance(module, Iterable) or _is_tensor(module)):
             kind = type(module).__name__
-            raise SetupError(
-                f"`module` has to be a torch.nn.Module, or a list or dict of tensors; it is of type {kind}"
-            )
+            raise SetupError(f"`module` must be a torch.nn.Module, or a list or dict of tensors, but is of type {kind}")
         # `net.parameters()` is an iterator, and can be read only once.
         self._module: Any = module if is_kept else list(module)
         tensors = self._tensors()
@@ -50,8 +48,8 @@ class Tensors:
         for name, part in self._parts.items():
             if not part.isfinite().all():
                 raise SetupError(
-                    f"`module`: {name} has values that are infinite or NaN, which have no average; register a mask "
-                    "with persistent=False, or give a list of the tensors to average"
+                    f"`module`: {name} has infinite or NaN values, which cannot be averaged; register a mask with "
+                    "persistent=False, or pass a list of the tensors to average"
                 )
 
     def __str__(self) -> str:
@@ -83,7 +81,7 @@ class Tensors:
             if before != now:
                 raise SetupError(
                     f"`module`: the shape of {name} was {before} at the start and is {now} now; all workers average "
-                    "the same tensors, so shapes have to stay"
+                    "the same tensors, so shapes must not change"
                 )
         return tensors
 
@@ -113,7 +111,7 @@ def _check(name: str, tensor: Any) -> None:
     """Raise SetupError for a non-tensor, an unmaterialised tensor, or a complex tensor."""
     if not _is_tensor(tensor):
         raise SetupError(
-            f"`module`: {name} is not a tensor but of type {type(tensor).__name__}; give arrays as `values`"
+            f"`module`: {name} is not a tensor but of type {type(tensor).__name__}; pass arrays as `values`"
         )
     # The parameters of lazy layers can be materialised later.
     if tensor.is_meta or hasattr(tensor, "materialize"):
@@ -121,7 +119,9 @@ def _check(name: str, tensor: Any) -> None:
             f"`module`: {name} has no values yet (on the device meta, or in a lazy layer); load the weights first"
         )
     if tensor.is_complex():
-        raise SetupError(f"`module`: {name} has complex numbers; give a list of tensors, with its .real and its .imag")
+        raise SetupError(
+            f"`module`: {name} has complex numbers; pass a list of tensors that includes its .real and .imag"
+        )
 
 
 def _is_module(thing: Any) -> bool:

@@ -66,12 +66,16 @@ class Assembler:
             or (partial.kind, partial.round) != (header.k, header.r)
             or header.i != self._next
         ):
-            raise MessageError("incomplete", f"chunk {header.i} of {header.k} {header.r} without those before it")
+            raise MessageError(
+                "incomplete", f"chunk {header.i} of {header.k} {header.r} arrived without the preceding chunks"
+            )
         piece, whole = self._pieces[header.i], partial.slice
         codec = codec.at(piece)
         if not codec.fits(len(entry.payload), piece.size):
             expected = codec.encoded_bytes(piece.size)
-            raise MessageError("malformed", f"{len(entry.payload)} bytes where {codec.name} needs {expected}")
+            raise MessageError(
+                "malformed", f"{codec.name} needs {expected} bytes, but the chunk has {len(entry.payload)}"
+            )
         chunk = partial.values[piece.start - whole.start : piece.stop - whole.start]
         codec.decode(entry.payload, chunk)
         self._next += 1
@@ -82,22 +86,24 @@ class Assembler:
 
     def _checked(self, entry: Entry) -> Header:
         if len(entry.header) > MAX_HEADER_BYTES:
-            raise MessageError("oversized", f"a header of {len(entry.header)} bytes")
+            raise MessageError(
+                "oversized", f"the header has {len(entry.header)} bytes; the limit is {MAX_HEADER_BYTES}"
+            )
         try:
             header = decode_header(entry.header)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             # ValueError covers the UnicodeDecodeError of invalid UTF-8.
             raise MessageError("malformed", f"header: {error}") from None
         if header.v != VERSION:
-            raise MessageError("version", f"protocol {header.v}, this is {VERSION}")
+            raise MessageError("version", f"expected protocol version {VERSION}, got {header.v}")
         if header.f != self._layout.fingerprint:
-            raise MessageError("fingerprint", f"worker {entry.sender} trains something else")
+            raise MessageError("fingerprint", f"worker {entry.sender} runs a different experiment")
         if header.k not in self._kinds.vectors and header.k not in self._kinds.maps:
             raise MessageError("kind", f"unknown kind {header.k[:32]!r}")
         if not 0 <= header.r < MAX_ROUND:
-            raise MessageError("malformed", f"round {header.r}")
+            raise MessageError("malformed", f"round {header.r} is out of range")
         if not is_whole(header, entry.header, entry.payload):
-            raise MessageError("checksum", f"{header.k} {header.r} chunk {header.i}")
+            raise MessageError("checksum", f"chunk {header.i} of {header.k} {header.r} is corrupted")
         return header
 
     def _begin(self, entry: Entry, header: Header) -> None:
@@ -106,10 +112,10 @@ class Assembler:
         # The layout validates the slice before anything of that size is computed or allocated.
         pieces = list(codec.pieces(whole)) if codec and self._layout.allows(header.k, header.r, whole) else []
         if codec is None or not pieces or header.n != len(pieces):
-            came = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n}"
-            raise MessageError("layout", f"{header.k} {header.r} is {came}, which does not fit here")
+            came = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n} chunks"
+            raise MessageError("layout", f"{header.k} {header.r} is {came}, which this run's layout does not allow")
         if not all(math.isfinite(value) for value in header.x.values()):
-            raise MessageError("malformed", "a header with an invalid number")
+            raise MessageError("malformed", "the header has a non-finite number")
         self._pieces, self._codec, self._next = pieces, codec, 0
         self._partial = Received(
             header.k,

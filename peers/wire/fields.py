@@ -23,7 +23,7 @@ def pack_fields(what: str, fields: dict[str, Any]) -> bytes:
     """
     payload: bytes = msgpack.packb(fields)
     if len(payload) > MAX_FIELDS_BYTES:
-        raise ValueError(f"a {what} of {len(payload)} bytes does not fit in {MAX_FIELDS_BYTES}")
+        raise ValueError(f"a {what} message has {len(payload)} bytes; the limit is {MAX_FIELDS_BYTES}")
     return payload
 
 
@@ -34,7 +34,7 @@ def decode_fields(payload: Buffer) -> dict[str, Any]:
         MessageError: the payload is too large, or is not a MessagePack map with text keys.
     """
     if len(payload) > MAX_FIELDS_BYTES:
-        raise MessageError("oversized", f"a map of {len(payload)} bytes")
+        raise MessageError("oversized", f"the map has {len(payload)} bytes; the limit is {MAX_FIELDS_BYTES}")
     try:
         fields = msgpack.unpackb(payload, max_ext_len=0, strict_map_key=True)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as error:

@@ -152,21 +152,21 @@ def test_nothing_loads_torch():
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        ({"worker": 3}, "worker 3: there are 3 workers, from 0 on"),
-        ({"worker": "0"}, "worker '0': there are 3 workers, from 0 on"),
+        ({"worker": 3}, "`worker` .* 3, .* 3$"),
+        ({"worker": "0"}, "`worker` .* 3, .* '0'$"),
         (
             {"urls": "redis://:secret@127.0.0.1"},
-            "^`urls` must be a list with each worker's Redis URL, not a single string$",
+            "^`urls` .*list[^:]*$",
         ),
-        ({"values": []}, "nothing to average"),
-        ({"values": None}, "nothing to average: give a network as `module`, or an array as `values`"),
-        ({"module": nn.Linear(1, 1)}, "`values` and `module` are both given"),
-        ({"values": nn.Linear(1, 1)}, "`values` is not an array of numbers .*; give a network or tensors as `module`"),
-        ({"values": [nn.Linear(1, 1).weight]}, "give a network or tensors as `module`"),
-        ({"min_peers": 3}, "`min_peers` is 3, and worker 0 has 2 neighbours"),
-        ({"resume": {"net": 1}}, "`resume` takes the result of `state`"),
-        ({"resume": {"rounds": [-1]}}, "`resume` takes the result of `state`"),
-        ({"values": [1.0], "codec": "topk"}, "`codec` is 'topk'; there are raw, float16, bfloat16, int8, int8_zstd"),
+        ({"values": []}, "`values` is empty"),
+        ({"values": None}, "nothing to average.*`module`.*`values`"),
+        ({"module": nn.Linear(1, 1)}, "`values` and `module`"),
+        ({"values": nn.Linear(1, 1)}, "`values` .*array of numbers.*`module`"),
+        ({"values": [nn.Linear(1, 1).weight]}, "`values` .*array of numbers.*`module`"),
+        ({"min_peers": 3}, "`min_peers` is 3.* 2 neighbours"),
+        ({"resume": {"net": 1}}, "`resume` .*`state`"),
+        ({"resume": {"rounds": [-1]}}, "`resume` .*`state`"),
+        ({"values": [1.0], "codec": "topk"}, "`codec` .*raw, float16, bfloat16, int8, int8_zstd.*'topk'"),
     ],
 )
 def test_arguments_that_do_not_fit(redis_url, given, line):

@@ -121,6 +121,10 @@ class Authenticator:
             inner = cipher.open_field(name, value)
             if inner is None:
                 self.refusals.note(peer, "mac", f"the field {name} of its state")
-                raise MessageError("mac", f"the field {name} of worker {peer}'s state does not bear this run's MAC")
+                raise MessageError(
+                    "mac",
+                    f"the field {name} of worker {peer}'s state fails the MAC check; it was corrupted or written "
+                    "without the run key",
+                )
             found[name] = inner
         return found

@@ -46,11 +46,11 @@ def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tu
         ValueError: the round has too many entries, or its number is outside 0..2**48.
     """
     if not 0 <= round < MAX_ROUND:
-        raise ValueError(f"round {round} of a board")
+        raise ValueError(f"the round of a board must be at least 0 and less than {MAX_ROUND}, but is {round}")
     count = 0
     for count, (header, payload) in enumerate(entries, 1):
         if count > MAX_ENTRIES:
-            raise ValueError(f"a round of more than {MAX_ENTRIES} entries")
+            raise ValueError(f"a round of a board may have at most {MAX_ENTRIES} entries; use larger chunks")
         yield count, header, payload
     yield END + count, b"", b""
 

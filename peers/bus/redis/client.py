@@ -239,7 +239,7 @@ _BUFFERS = (bytes, memoryview)
 def _text(value: Buffer) -> bytes:
     """Convert a buffer to bytes. Rejects integers, which `bytes` would turn into that many zeros."""
     if not isinstance(value, _BUFFERS):
-        raise TypeError(f"{type(value).__name__} where bytes should be")
+        raise TypeError(f"expected bytes, got {type(value).__name__}")
     return bytes(value)
 
 
@@ -251,7 +251,7 @@ def read_fields(fields: list[Any]) -> tuple[Buffer, Buffer, Buffer]:
         values = dict(zip(map(_text, fields[::2]), fields[1::2], strict=True))
         header, payload, count = values.get(b"h", b""), values.get(b"d", b""), values.get(b"s", b"")
     if not isinstance(header, _BUFFERS) or not isinstance(payload, _BUFFERS):
-        raise TypeError("an entry of something else than bytes")
+        raise TypeError("the header and payload of an entry must be bytes")
     return header, payload, count
 
 
@@ -426,7 +426,7 @@ class Reader:
                 self._look_into(key, before, sequence)
                 if sequence == before and cipher is None and rest == b"0":
                     # With a run key the entry is rejected below, and reading continues with the next one.
-                    raise ValueError("an entry with the number of the one before it")
+                    raise ValueError("duplicate sequence number in a stream")
             before = sequence
             if cipher is not None or rest != b"0":
                 is_next = rest == b"0" and sequence > after
@@ -451,7 +451,7 @@ class Reader:
         """
         first = self.client.xrange(key, min=b"%d-0" % (before + 1), count=1)
         if sequence < before or first and sequence > number_of(first[0][0]):
-            raise ValueError("an entry with a number that is not its own")
+            raise ValueError("the sequence number of an entry was corrupted in transit")
 
     def _open(
         self, cipher: Cipher | None, number: int, is_next: bool, header: Buffer, payload: Buffer, count: Buffer

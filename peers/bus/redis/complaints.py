@@ -82,19 +82,19 @@ class Cause(NamedTuple):
 # Keyed by a regular expression over the server's error. The first match wins.
 COMPLAINTS = {
     "^DENIED|protected mode": Cause(
-        "it is in protected mode: without a password it serves only its own host",
-        "redis-cli CONFIG SET requirepass PASSWORD there, and write redis://:PASSWORD@host:port in {urls}",
+        "it is in protected mode: without a password it accepts only local connections",
+        "run redis-cli CONFIG SET requirepass PASSWORD there, and write redis://:PASSWORD@host:port in {urls}",
         is_final=True,
         code="protected_mode",
     ),
     "without any password configured|no password is set": Cause(
-        "the URL has a password, and the server has none",
-        "take it out of {urls}, or set requirepass there",
+        "the URL has a password, but the server requires none",
+        "remove it from {urls}, or set requirepass on the server",
         is_final=True,
         code="needless_password",
     ),
     "^NOAUTH|Authentication required|wrong number of arguments for 'auth'": Cause(
-        "the server requires a password, and the URL has none, or another user's",
+        "the server requires a password, but the URL has none for this user",
         "write redis://:PASSWORD@host:port in {urls}",
         is_final=True,
         code="no_password",
@@ -106,30 +106,30 @@ COMPLAINTS = {
         code="wrong_password",
     ),
     "^NOPERM.*'ping'|no permissions to run the 'ping'": Cause(
-        "this user may not even PING",
-        "ACL SETUSER NAME +ping",
+        "this Redis user is not allowed to run PING",
+        "run ACL SETUSER NAME +ping on the server",
         is_final=True,
         code="no_ping",
     ),
     "^NOPERM|no permissions": Cause(
-        "its user may not do this",
+        "this Redis user lacks a permission",
         "ACL LOG on the server names the command or the key; allow it with ACL SETUSER, or {own_users}",
         is_final=True,
         code="no_permission",
     ),
     "^MOVED |^ASK |^CROSSSLOT|^CLUSTERDOWN|cluster mode": Cause(
         "it is a node of a Redis Cluster, which spreads its keys over several nodes",
-        "name a plain server in {urls} (cluster-enabled no)",
+        "use a standalone server in {urls} (cluster-enabled no)",
         code="cluster",
     ),
     "^READONLY|read only replica|^UNBLOCKED": Cause(
-        "it is a replica, which takes no entries of a worker",
-        "name its primary in {urls}, or redis-cli REPLICAOF NO ONE",
+        "it is a read-only replica",
+        "use its primary in {urls}, or run redis-cli REPLICAOF NO ONE",
         code="replica",
     ),
     "^MASTERDOWN|Link with MASTER is down": Cause(
         "it is a replica that has lost its primary",
-        "name the primary in {urls}",
+        "use the primary in {urls}",
         code="lost_primary",
     ),
     "^MISCONF.*AOF": Cause(
@@ -139,26 +139,26 @@ COMPLAINTS = {
     ),
     "^MISCONF": Cause(
         "it cannot save to its disk, and so refuses writes",
-        'free disk space there, or redis-cli CONFIG SET save ""',
+        'free disk space there, or run redis-cli CONFIG SET save ""',
         code="save_failed",
     ),
     "^OOM|'maxmemory'": Cause(
         "it is full",
-        "raise maxmemory, or remove what is not degan's",
+        "raise maxmemory, or delete the keys of other programs",
         code="full",
     ),
     "^NOREPLICAS": Cause(
-        "it refuses writes without replicas", "redis-cli CONFIG SET min-replicas-to-write 0", code="no_replicas"
+        "it refuses writes without replicas", "run redis-cli CONFIG SET min-replicas-to-write 0", code="no_replicas"
     ),
     "^LOADING|loading the dataset": Cause(
         "it is still loading its data",
-        "wait until it has, or raise {timeout_s}",
+        "wait until it has finished, or raise {timeout_s}",
         may_pass=True,
         code="loading",
     ),
-    "^BUSY ": Cause("a script keeps it busy", "redis-cli SCRIPT KILL", may_pass=True, code="busy"),
+    "^BUSY ": Cause("a script keeps it busy", "run redis-cli SCRIPT KILL", may_pass=True, code="busy"),
     "^TRYAGAIN": Cause(
-        "it is moving keys to another node", "name a plain server in {urls}", may_pass=True, code="moving_keys"
+        "it is moving keys to another node", "use a standalone server in {urls}", may_pass=True, code="moving_keys"
     ),
     "max number of clients": Cause(
         "it has reached its client limit",
@@ -168,14 +168,14 @@ COMPLAINTS = {
         code="max_clients",
     ),
     "DB index|SELECT is not allowed": Cause(
-        "it has no database of that number",
+        "it has no database with that number",
         "write a lower number in {urls} (redis://host:6379/0), or raise `databases` in its redis.conf",
         is_final=True,
         code="no_database",
     ),
     "unknown command": Cause(
         "it lacks a command that training needs",
-        "take rename-command out of its redis.conf, or install Redis 7 or newer",
+        "remove rename-command from its redis.conf, or install Redis 7 or newer",
         is_final=True,
         code="missing_command",
     ),
@@ -198,19 +198,19 @@ SILENCES = {
     "BAD_CERTIFICATE": Cause("it rejects this worker's certificate", _OTHER_CA, code="other_ca"),
     "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE": _NO_TLS,
     r"\bgaierror|\bUnicode\w*Error": Cause(
-        "the name is not found",
+        "the host name cannot be resolved",
         "correct the host in {urls}, or this host's DNS or /etc/hosts",
         may_pass=True,
         code="unknown_host",
     ),
     "ConnectionRefusedError": Cause(
-        "connection refused: the host answers, and nothing listens on that port",
+        "connection refused: the host is up, but nothing listens on that port",
         "start a redis-server there (with --bind for this network), or correct {urls}",
         may_pass=True,
         code="refused",
     ),
     "FileNotFoundError|PermissionError": Cause(
-        "there is no socket that can be used",
+        "the socket is missing or not accessible",
         "start redis-server --unixsocket, or correct {urls}",
         may_pass=True,
         code="no_socket",
@@ -222,15 +222,18 @@ SILENCES = {
         code="no_route",
     ),
     "ETIMEDOUT|Timeout connecting": Cause(
-        "no answer in time", "is the host up, does a firewall drop this port?", may_pass=True, code="timeout"
+        "no answer in time",
+        "check that the host is up and that no firewall blocks this port",
+        may_pass=True,
+        code="timeout",
     ),
 }
 # Why a server's certificate is rejected, by OpenSSL's verification code.
 _CERTIFICATES = {
-    9: "it is valid from a later time on, so the clock of this host, or of the one that made it, is wrong",
+    9: "it is not valid yet, so the clock of this host, or of the host that issued it, is wrong",
     10: "it has expired",
-    62: "it is for another host name than the one in {urls}",
-    64: "it is for another address than the one in {urls}",
+    62: "it was issued for a different host name than the one in {urls}",
+    64: "it was issued for a different address than the one in {urls}",
 }
 
 
@@ -299,20 +302,20 @@ def cause_of(error: BaseException, url: str, access: Access) -> Cause:
                 return inspection
             tls = access.tls(url)
             why = filled(_CERTIFICATES.get(one.verify_code, ""))
-            why = why or f"it is not of the CA in {tls.ca or tls.ca_folder or 'this system'}"
+            why = why or f"it was not issued by the CA in {tls.ca or tls.ca_folder or 'this system'}"
             fix = fix_for("other_ca", _OTHER_CA)
             if access.ca is None:
                 fix = f"for a provider's Redis, use its host name and add its CA: ?ssl_ca_certs=FILE; else {fix}"
-            return Cause(f"its certificate is refused, {why} ({one.verify_message})", fix, code="other_ca")
+            return Cause(f"its certificate is refused: {why} ({one.verify_message})", fix, code="other_ca")
     words = " ".join(map(_in_words, errors))
     for pattern, cause in SILENCES.items():
         if re.search(pattern, words):
             return cause.worded()
     if any(isinstance(one, ssl.SSLError) and not isinstance(one, ssl.SSLEOFError) for one in errors):
-        return Cause(f"no TLS with it: {quote(error)}", fix_for("other_ca", _OTHER_CA), code="other_ca")
+        return Cause(f"the TLS handshake failed: {quote(error)}", fix_for("other_ca", _OTHER_CA), code="other_ca")
     if url.startswith("unix:"):
-        return Cause(quote(error), "is that a socket of Redis?", may_pass=True)
-    fix = f"is that port Redis? correct {term('urls')}"
+        return Cause(quote(error), "check that this socket belongs to a Redis", may_pass=True)
+    fix = f"check that Redis listens on that port, or correct {term('urls')}"
     return _cause_at(RedisUrl.of(url)) or Cause(quote(errors[-1]), fix, may_pass=True)
 
 
@@ -363,12 +366,8 @@ def _cause_at(url: RedisUrl) -> Cause | None:
     where = url.place.host, url.place.port
     words = _first_words(where)
     if words is None:
-        seen = (
-            "the TLS handshake had no answer"
-            if url.is_tls
-            else "the server accepted the connection but does not answer"
-        )
-        return Cause(seen, "is that port Redis, and is the server frozen?", may_pass=True)
+        seen = "the TLS handshake timed out" if url.is_tls else "the server accepted the connection but does not answer"
+        return Cause(seen, "check that Redis listens on that port and is not frozen", may_pass=True)
     for greeting, name in _GREETINGS:
         if words.startswith(greeting):
             return Cause(f"{name} answers there ({printable(words, 60)})", filled("correct the port in {urls}"))

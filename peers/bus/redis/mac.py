@@ -30,7 +30,7 @@ class Macs:
 
     def __init__(self, run_key: bytes, name: str):
         if len(run_key) != KEY_BYTES:
-            raise ValueError(f"a run key has {KEY_BYTES} bytes, not {len(run_key)}")
+            raise ValueError(f"a run key must have {KEY_BYTES} bytes, but has {len(run_key)}")
         self._begun = hmac.new(run_key, _sized(name.encode()), "sha256")
 
     def with_mac(self, value: Buffer) -> bytes:

@@ -63,5 +63,5 @@ class Notices:
             self._log(
                 f"the clock of worker {peer} is {abs(ahead_s) / 60:.0f} minutes "
                 f"{'ahead of' if ahead_s > 0 else 'behind'} this one; training continues, but correct the wrong "
-                "clock: records and certificates have dates"
+                "clock, because records and certificates depend on the date"
             )

@@ -61,9 +61,8 @@ class OwnLease:
             old = self._authenticator.open_lease(self._worker, pipeline.get(key))
             if self._worker in self._authenticator.strangers:
                 raise DisagreementError(
-                    f"another process is worker {self._worker}: "
-                    f"{self._authenticator.strangers[self._worker]}; stop that one, or wait until its lease "
-                    "has ended"
+                    f"another process is worker {self._worker}: {self._authenticator.strangers[self._worker]}; stop "
+                    "that process, or wait until its lease expires"
                 )
             # The lease may be this incarnation's own, if the reply to an earlier attempt was lost.
             if old is not None and old.incarnation != self._incarnation and not may_replace(old):

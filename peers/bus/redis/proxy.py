@@ -54,7 +54,9 @@ class Proxy:
 
         scheme = re.match(r"([A-Za-z][A-Za-z0-9]{0,9})://", url)
         if scheme and scheme[1].lower() != "http":
-            raise ProxyError(f"there is no direct route, and HTTPS_PROXY names a proxy of the kind {scheme[1]}", _FORM)
+            raise ProxyError(
+                f"there is no direct route, and HTTPS_PROXY uses the unsupported scheme {scheme[1]}", _FORM
+            )
         # Users paste passwords without percent-encoding, so the login is split off before the URL is parsed.
         login, _, address = url[scheme.end() if scheme else 0 :].rpartition("@")
         with contextlib.suppress(ValueError):
@@ -96,7 +98,9 @@ class Proxy:
         if status == 407:
             raise ProxyError(*self._why_no_login(header), may_pass=False)
         if status >= 500:
-            raise ProxyError(f"the proxy {self} cannot reach {target}: HTTP {status}", "is the relay running?")
+            raise ProxyError(
+                f"the proxy {self} cannot reach {target}: HTTP {status}", "check that the relay is running"
+            )
         if status // 100 != 2:
             # A host with a direct route also gets this response while its relay is not running yet.
             raise ProxyError(
@@ -108,10 +112,11 @@ class Proxy:
         schemes = {name.decode().lower() for name in re.findall(rb"(?im)^proxy-authenticate: *(\w{1,20})", header)}
         if schemes and "basic" not in schemes:
             return (
-                f"the proxy {self} wants a login by {', '.join(sorted(schemes))}, and degan has Basic only: HTTP 407",
+                f"the proxy {self} requires {', '.join(sorted(schemes))} authentication, but degan supports only "
+                "Basic: HTTP 407",
                 "set HTTPS_PROXY to a local forwarder that logs in for you, such as px or cntlm",
             )
-        what = "refuses the user or the password" if self.login else "wants a user and a password"
+        what = "refuses the user or the password" if self.login else "requires a user and a password"
         return f"the proxy {self} {what}: HTTP 407", _FORM
 
 
@@ -159,8 +164,8 @@ class Route:
                 if _is_of_tls(error):
                     raise
                 raise ProxyError(
-                    f"the proxy {proxy} opens a tunnel, and no TLS comes through it",
-                    "is the relay running, and does the proxy let other protocols than HTTPS pass?",
+                    f"the proxy {proxy} opened a tunnel, but the TLS handshake through it failed",
+                    "check that the relay is running, and that the proxy allows protocols other than HTTPS",
                 ) from None
             self.proxy, self._was_direct = proxy, False
             return link

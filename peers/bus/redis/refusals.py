@@ -45,8 +45,8 @@ class Refusals:
 
 
 _WHY = {
-    "mac": "does not bear this run's MAC: it was changed on its way, or written by someone without the run key",
+    "mac": "fails the MAC check: it was altered in transit, or written by someone without the run key",
     "replayed": "is a replay of an earlier one",
-    "malformed": "is not one that a worker writes",
+    "malformed": "has an invalid stream ID",
     "oversized": "is larger than any state of this run",
 }

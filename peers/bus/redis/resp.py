@@ -114,7 +114,7 @@ class Replies:
         if kind == b"*":
             size = self._length(rest, MAX_ITEMS)
             if not depth:
-                raise ProtocolError("arrays in arrays without end")
+                raise ProtocolError(f"arrays are nested more than {MAX_DEPTH} levels deep")
             return None if size < 0 else self._items(size, depth)
         if kind == b":":
             return self._length(rest, 2**63)
@@ -124,7 +124,7 @@ class Replies:
         if kind == b"-":
             self._count(len(rest))
             return ReplyError(rest.decode(errors="replace"))
-        raise ProtocolError(f"no RESP2: {printable(line, 32)}")
+        raise ProtocolError(f"expected a RESP2 reply, got {printable(line, 32)}")
 
     def _items(self, size: int, depth: int) -> list[Any]:
         self._count(ITEM_BYTES * size)
@@ -134,7 +134,7 @@ class Replies:
         """Charge `size` bytes to this reply. Raises ProtocolError if that exceeds its limit."""
         self._left_bytes -= size
         if self._left_bytes < 0:
-            raise ProtocolError(f"a reply of more than {MAX_REPLY_BYTES} bytes")
+            raise ProtocolError(f"a reply is larger than the limit of {MAX_REPLY_BYTES} bytes")
 
     def _bulk(self, size: int) -> memoryview:
         self._count(size)
@@ -143,16 +143,16 @@ class Replies:
         start = self._at
         self._at = start + size + 2
         if self._buffer[start + size : self._at] != b"\r\n":
-            raise ProtocolError("a bulk string that does not end where it should")
+            raise ProtocolError("a bulk string does not end at its announced length")
         return self._view[start : start + size]
 
     def _length(self, text: bytes, limit: int) -> int:
         try:
             value = int(text)
         except ValueError:
-            raise ProtocolError(f"no number: {printable(text, 32)}") from None
+            raise ProtocolError(f"expected a number, got {printable(text, 32)}") from None
         if not -1 <= value <= limit:
-            raise ProtocolError(f"{value} is beyond {limit}")
+            raise ProtocolError(f"expected a number from -1 to {limit}, got {value}")
         return value
 
     def _line(self) -> bytes:
@@ -167,7 +167,7 @@ class Replies:
             count = self._end - self._at
             searched = max(0, count - 1)
             if searched > MAX_LINE_BYTES:
-                raise ProtocolError("a line without end")
+                raise ProtocolError(f"a line is longer than the limit of {MAX_LINE_BYTES} bytes")
             if self._end == len(self._buffer):
                 # Grow by a whole buffer; growing byte by byte would copy quadratically.
                 self._move(count + self._buffer_bytes)
@@ -282,7 +282,7 @@ class Connection:
         try:
             self._socket.sendall(text)
         except BlockingIOError:
-            raise TimeoutError("nothing more is taken") from None
+            raise TimeoutError("sending timed out") from None
 
     def send(self, pieces: Iterable[Buffer]) -> None:
         """Send the buffers in order, without copying them.
@@ -296,7 +296,7 @@ class Connection:
             try:
                 sent = self._socket.sendmsg(views[first : first + MAX_PIECES])
             except BlockingIOError:
-                raise TimeoutError("nothing more is taken") from None
+                raise TimeoutError("sending timed out") from None
             except (NotImplementedError, AttributeError):
                 # TLS copies every byte anyway, to encrypt it.
                 self._socket.sendall(views[first])

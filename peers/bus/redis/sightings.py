@@ -96,10 +96,10 @@ class Sightings:
                 if lease.incarnation != self._incarnation:
                     yield self._keys.run, number, f"{_who(lease)} is worker {number} as well, on {name}"
             elif number >= len(self._places):
-                more = f"{term('urls')} has {len(self._places)} workers here, and more there"
+                more = f"{term('urls')} has {len(self._places)} workers on this host, but more on that one"
                 yield self._keys.run, number, f"worker {number} of this run ({_who(lease)}) is on {name}: {more}"
             elif number in missing:
-                other = f"the {term('urls')} of that host names another node for that worker than this one's"
+                other = f"{term('urls')} lists a different node for that worker on that host than on this one"
                 yield self._keys.run, number, f"worker {number} ({_who(lease)}) is alive on {name}: {other}"
 
     def _runs(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:

@@ -60,11 +60,11 @@ class Tls(NamedTuple):
             elif name in _SWITCHES:
                 attribute, values = _SWITCHES[name]
                 if value.lower() not in values:
-                    raise SetupError(f"the URL of {url}: {name} is one of {', '.join(values)}")
+                    raise SetupError(f"the URL of {url}: {name} must be one of {', '.join(values)}")
                 found[attribute] = values[value.lower()]
             elif name != "ssl" or value.lower() not in _YES:
                 known = ", ".join(["ssl=true", *_SWITCHES, *_FILES])
-                raise SetupError(f"the URL of {url}: cannot use the option {name}; known: {known}")
+                raise SetupError(f"the URL of {url}: the option {name} is not supported; supported options: {known}")
         if "key" in found and "certificate" not in found:
             raise SetupError(f"the URL of {url}: ssl_keyfile needs ssl_certfile, the certificate of that key")
         return Tls(**found)
@@ -72,7 +72,7 @@ class Tls(NamedTuple):
     def context(self) -> ssl.SSLContext:
         """Build the SSL context. Raises SetupError if a file cannot be used."""
         if self.ca_folder is not None and not os.path.isdir(self.ca_folder):
-            raise SetupError(f"ssl_ca_path: {self.ca_folder} is not a folder; for a file write ssl_ca_certs")
+            raise SetupError(f"ssl_ca_path: {self.ca_folder} is not a folder; use ssl_ca_certs for a file")
         try:
             # If a CA is given, the context does not load the system's CAs.
             context = ssl.create_default_context(cafile=self.ca, capath=self.ca_folder)
@@ -139,7 +139,10 @@ class Access:
             found = found._replace(ca=self.ca)
         if self.certificate is not None:
             if found.certificate:
-                raise SetupError(f"the URL of {node}: this worker has {self.certificate}; remove ssl_certfile")
+                raise SetupError(
+                    f"the URL of {node}: this worker already has the certificate {self.certificate}; remove "
+                    "ssl_certfile"
+                )
             found = found._replace(certificate=self.certificate, key=self.key)
         return found
 

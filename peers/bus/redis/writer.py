@@ -93,7 +93,7 @@ class Writer:
     def mark_finished(self, note: bytes, seconds: float) -> None:
         key, client = self._keys.finished(self._worker), self._node.client
         if not note:
-            self._node.insist(lambda: client.delete(key), "delete its mark")
+            self._node.insist(lambda: client.delete(key), "delete its finish mark")
             return
         # The next incarnation expires the listed boards, so the kept ones are left out.
         listed = " ".join((self._incarnation, *(self._posted.keys() - self._lifetimes.keys())))
@@ -103,7 +103,7 @@ class Writer:
             client.set(self._keys.incarnation(self._worker), listed, ex=KEEP_S)
             client.set(key, value, ex=max(KEEP_S, int(seconds)))
 
-        self._node.insist(write, "leave its mark")
+        self._node.insist(write, "write its finish mark")
 
     def leave_report(self, report: bytes, seconds: float) -> None:
         key = self._keys.report(self._worker)
@@ -203,7 +203,7 @@ class Writer:
             elif refused and not isinstance(answer, ReplyError | int):
                 # Redis rejected an earlier entry, and can never accept it now that it has a later ID.
                 raise LeaseExpiredError(
-                    f"the Redis of worker {self._worker} took an entry after it had refused one ({refused})"
+                    f"the Redis of worker {self._worker} accepted an entry after refusing an earlier one ({refused})"
                 )
         if refused:
             # The retry resends everything and resolves the host again: this server may have become a replica.
@@ -236,7 +236,9 @@ class Writer:
         # The board may have been cleared meanwhile.
         if key in self._kept and kept and (not newest or number_of(newest[0][0]) < kept):
             self.check_writable()
-            raise LeaseExpiredError(f"the Redis of worker {self._worker} has lost what this worker had published")
+            raise LeaseExpiredError(
+                f"the Redis of worker {self._worker} has lost entries that this worker had published"
+            )
 
     def check_writable(self) -> None:
         """Raise the server's error if it is read-only: a replica may merely lag behind its primary."""
@@ -268,7 +270,7 @@ class Writer:
     def delete_state(self, names: Sequence[str]) -> None:
         if names:
             key = self._keys.state(self._worker, self._incarnation)
-            self._node.insist(lambda: self._node.client.hdel(key, *names), "delete a state that it gave")
+            self._node.insist(lambda: self._node.client.hdel(key, *names), "delete a shared state")
 
 
 def _of_round(

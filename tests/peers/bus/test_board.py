@@ -222,7 +222,7 @@ def test_a_round_that_redis_refuses_is_posted_whole_once_there_is_room(monkeypat
         writer.post(1, entries(1, 2), kept=2)
         client = redis.Redis.from_url(url)
         client.config_set("maxmemory", "1")
-        with pytest.raises(BusError, match="worker 0 cannot publish on its own Redis: .*maxmemory"):
+        with pytest.raises(BusError, match="worker 0 .*publish.*maxmemory"):
             writer.post(2, entries(2, 2), kept=2)
         assert writer.retries and seen(reader) == (1, entries(1, 2))
         client.config_set("maxmemory", "0")

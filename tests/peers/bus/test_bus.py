@@ -136,7 +136,7 @@ def test_leases_are_exclusive_renewed_and_released(open_buses):
     first, second = open_buses(2)
     twin, _ = open_buses(2, incarnation="twin")
     assert first.claim(lease(first), 20, lambda old: False) is None
-    with pytest.raises(DuplicateError, match="already running on h as process 1"):
+    with pytest.raises(DuplicateError, match=" h .*process 1"):
         twin.claim(lease(twin), 20, lambda old: False)
     assert second.leases(0)[0].incarnation == "a0"
     assert first.renew(lease(first, step=7), 20) == "held"

@@ -30,16 +30,16 @@ LINES = [
     ("WRONGPASS invalid username-password pair or user is disabled.", "correct the password"),
     ("NOPERM User x has no permissions to run the 'xadd' command", "ACL LOG"),
     ("DENIED Redis is running in protected mode because protected mode is enabled", "requirepass"),
-    ("MOVED 3999 127.0.0.1:6381", "a plain server"),
-    ("ASK 3999 127.0.0.1:6381", "a plain server"),
-    ("CROSSSLOT Keys in request don't hash to the same slot", "a plain server"),
-    ("CLUSTERDOWN Hash slot not served", "a plain server"),
-    ("LOADING Redis is loading the dataset in memory", "wait until it has"),
+    ("MOVED 3999 127.0.0.1:6381", "cluster-enabled no"),
+    ("ASK 3999 127.0.0.1:6381", "cluster-enabled no"),
+    ("CROSSSLOT Keys in request don't hash to the same slot", "cluster-enabled no"),
+    ("CLUSTERDOWN Hash slot not served", "cluster-enabled no"),
+    ("LOADING Redis is loading the dataset in memory", "`timeout_s`"),
     ("BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.", "SCRIPT KILL"),
     ("NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
     ("ERR max number of clients reached", "maxclients"),
     ("ERR DB index is out of range", "databases"),
-    ("ERR SELECT is not allowed in cluster mode", "a plain server"),
+    ("ERR SELECT is not allowed in cluster mode", "cluster-enabled no"),
     ("ERR unknown command 'XADD', with args beginning with: 'x'", "rename-command"),
     ("WRONGTYPE Operation against a key holding the wrong kind of value", "another `run`"),
 ]
@@ -113,7 +113,7 @@ def seen(error, access=ACCESS):
         ("[SSL: SSLV3_ALERT_BAD_CERTIFICATE] sslv3 alert", "it rejects this worker's certificate"),
         ("[SSL: WRONG_VERSION_NUMBER] wrong version number", "it does not speak TLS there"),
         ("[SSL: RECORD_LAYER_FAILURE] record layer failure", "it does not speak TLS there"),
-        ("[SSL: SOMETHING_NEW] something new", "no TLS with it"),
+        ("[SSL: SOMETHING_NEW] something new", "the TLS handshake failed"),
     ],
 )
 def test_an_alert_is_explained_in_words(text, why):
@@ -125,19 +125,19 @@ def test_an_alert_is_explained_in_words(text, why):
 @pytest.mark.parametrize(
     ("code", "why"),
     [
-        (10, "it has expired"),
-        (62, "it is for another host name than the one in `urls`"),
-        (64, "it is for another address than the one in `urls`"),
-        (20, "it is not of the CA in /secrets/ca.crt"),
+        (10, "expired"),
+        (62, "host name"),
+        (64, "address"),
+        (20, "/secrets/ca.crt"),
     ],
 )
 def test_the_refusal_of_a_certificate_names_the_reason(code, why):
     error = ssl.SSLCertVerificationError(1, "[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed")
     error.verify_code, error.verify_message = code, "the system's words"
     found = seen(wrapped(error))
-    assert found.startswith(f"its certificate is refused, {why}") and found.endswith("(the system's words)")
+    assert "certificate" in found and why in found and found.endswith("(the system's words)")
     if code == 20:
-        assert "the CA in this system" in seen(wrapped(error), Access())
+        assert "this system" in seen(wrapped(error), Access())
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,7 @@ def test_a_changed_password_is_not_waited_for():
         client.config_set("requirepass", "after")
         client.client_kill_filter(_type="normal", skipme=True)
         for act in (lambda: bus.renew(LEASE, 60), lambda: bus.publish([(b"h", b"1")])):
-            with pytest.raises(UnreachableError, match="wrong password or user .*correct the password in `urls`") as it:
+            with pytest.raises(UnreachableError, match="WRONGPASS.*`urls`") as it:
                 act()
             assert "before" not in str(it.value) and "\n" not in str(it.value)
         # A connection that was cut is tried again once, and that is no outage to tell of.

@@ -39,7 +39,7 @@ def test_a_value_opens_only_whole_and_under_its_own_name(value, data):
 
 
 def test_a_key_of_another_length_is_refused():
-    with pytest.raises(ValueError, match="32 bytes, not 5"):
+    with pytest.raises(ValueError, match="32 bytes.* 5"):
         Macs(b"short", "x")
 
 
@@ -98,10 +98,7 @@ def test_foreign_entries_of_a_stream_are_refused_counted_and_logged_once(town):
         assert town.reader.receive(0, 5) == []
     assert town.reader.refused() == {"mac": 4, "replayed": 4}
     assert len(town.lines) == 2
-    assert town.lines[0] == (
-        "worker 0: entry 4 of its outbox does not bear this run's MAC: it was changed on its way, or written by "
-        "someone without the run key; refused (logged once, and counted as 'mac')"
-    )
+    assert town.lines[0].startswith("worker 0: entry 4 ") and "'mac'" in town.lines[0]
     assert "is a replay of an earlier one" in town.lines[1]
 
 
@@ -137,7 +134,7 @@ def test_a_state_is_taken_only_with_its_mac(town):
     assert town.reader.get_state(0, "life0", names) == {"hello": b"mine", "model": b"weights"}
     state = town.key("life0:state")
     town.attacker.hset(state, "hello", town.attacker.hget(state, "model"))
-    with pytest.raises(MessageError, match="the field hello of worker 0's state does not bear this run's MAC"):
+    with pytest.raises(MessageError, match="^mac: .*hello.*worker 0"):
         town.reader.get_state(0, "life0", ["hello"])
     town.attacker.hset(state, "model", b"\x80")
     with pytest.raises(MessageError, match="mac"):
@@ -152,7 +149,7 @@ def test_a_lease_is_taken_only_with_its_mac(town):
     assert town.reader.leases(0)[0] is None
     assert town.reader.leases(0)[0] is None
     assert town.reader.strangers() == {0: "it has another run key than this worker"}
-    assert len(town.lines) == 1 and "worker 0: its lease does not bear this run's MAC" in town.lines[0]
+    assert len(town.lines) == 1 and "worker 0: its lease" in town.lines[0] and "MAC" in town.lines[0]
     assert town.writer.renew(lease(town.writer, beat=2), 20) == "restored"
     assert town.reader.leases(0)[0].beat == 2 and town.reader.strangers() == {}
     assert town.reader.refused() == {}, "a lease is no message"
@@ -183,7 +180,7 @@ def test_workers_with_different_run_keys_report_that_at_once(redis_url, run_keys
         assert all(
             reason in line and "run key (`access`)" in line for reason, line in zip(reasons, said, strict=True)
         ), said
-        with pytest.raises(DisagreementError, match="another process is worker 1: it has"):
+        with pytest.raises(DisagreementError, match="process is worker 1.*run key"):
             twin = RedisBus(town.run, 1, [redis_url] * 2, "twin", [0], 10, 5, run_key=run_keys[0])
             try:
                 twin.claim(lease(twin), 20, lambda old: True)

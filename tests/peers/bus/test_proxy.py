@@ -121,7 +121,7 @@ def test_a_wrong_password_is_not_waited_for(proxy):
         (b"HTTP/1.0 503 Unavailable\n\n", "cannot reach"),
         (b"HTTP/1.1 407 Login\r\nProxy-Authenticate: NTLM\r\n\r\n", "ntlm"),
         (b"SSH-2.0\r\n", "HTTPS_PROXY"),
-        (b"HTTP/1.1 200 OK\r\n\r\n", "no TLS comes through"),
+        (b"HTTP/1.1 200 OK\r\n\r\n", "TLS handshake"),
     ],
 )
 def test_a_refusal_names_the_proxy(proxy, answer, words):

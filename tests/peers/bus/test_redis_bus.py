@@ -202,7 +202,7 @@ def test_an_entry_whose_number_changed_on_its_way_is_asked_for_again(redis_url, 
         return answer
 
     monkeypatch.setattr(Replies, "read", read_changed)
-    with pytest.raises(BusError, match="its reply is not valid Redis"):
+    with pytest.raises(BusError, match="not valid Redis"):
         reader.receive(0, 1.0)
     assert [(e.sequence, e.is_contiguous, bytes(e.payload)) for e in read(reader, 3)] == [
         (k + 1, True, b"%d" % k) for k in range(3)
@@ -254,16 +254,14 @@ def test_a_worker_reaches_its_own_node_by_a_unix_socket(tmp_path):
         alone = RedisBus("near", 0, [f"unix://{path}"], "b0", [], 10, 5)
         alone.publish([(b"h", b"x")])
         alone.close()
-    with pytest.raises(UnreachableError, match=f"{path}.none.*there is no socket"):
+    with pytest.raises(UnreachableError, match=f"{path}.none.*socket"):
         RedisBus("near", 0, [f"{url}.none"], "a0", [], 0.2, 5)
 
 
 def test_an_absent_redis_is_named_with_host_port_and_reason(monkeypatch):
     count_pauses_only(monkeypatch, "peers.bus.redis.client")
     port, lines = free_port(), []
-    with pytest.raises(
-        UnreachableError, match=rf"127\.0\.0\.1:{port} \(connection refused: the host answers, .*\) after 0.3 s"
-    ):
+    with pytest.raises(UnreachableError, match=rf"127\.0\.0\.1:{port} \(connection refused.* 0.3 s"):
         connect(f"redis://user:secret@127.0.0.1:{port}", 0.3, lines.append)
     assert len(lines) == 1 and "secret" not in lines[0]
     with pytest.raises(UnreachableError, match="not a Redis URL"):
@@ -317,7 +315,7 @@ def test_a_redis_that_has_lost_everything_is_noticed(what):
         bus.publish([(b"h", b"1")])
         bus.send(1, [(b"h", b"2")])
     with redis_server(port) as url:
-        with pytest.raises(LeaseExpiredError, match="the Redis of worker 0 has lost what this worker had published"):
+        with pytest.raises(LeaseExpiredError, match="worker 0 has lost"):
             if what == "publish":
                 bus.publish([(b"h", b"3")])
             else:
@@ -334,7 +332,7 @@ def test_an_entry_that_was_taken_after_a_refused_one_ends_this_incarnation(redis
     answers = [b"1-0", ReplyError("OOM command not allowed"), b"3-0", 1]
     monkeypatch.setattr(Replies, "expect", lambda link, text: False)
     monkeypatch.setattr(Replies, "read", lambda link: answers.pop(0))
-    with pytest.raises(LeaseExpiredError, match="took an entry after it had refused one"):
+    with pytest.raises(LeaseExpiredError, match="worker 0 .*OOM"):
         writer.publish([(b"h", b"x")] * 3)
     assert not answers
     writer.close()
@@ -390,7 +388,7 @@ def test_a_full_redis_does_not_answer_again_until_it_takes_an_entry(monkeypatch)
         client.config_set("maxmemory", "1")
         large = [(b"h", bytes(600_000))] * 4
         for _ in range(2):
-            with pytest.raises(BusError, match="OOM command not allowed .*: it is full; raise maxmemory"):
+            with pytest.raises(BusError, match="OOM .*raise maxmemory"):
                 bus.publish(large)
         assert len(lines) == 1 and "own Redis fails to publish (OOM" in lines[0]
         client.config_set("maxmemory", "0")

@@ -168,27 +168,27 @@ BULK, ITEMS, LINE = 64 * 2**20, 2**20, 64 * 1024
 @pytest.mark.parametrize(
     ("stream", "why"),
     [
-        (b"$99999999999\r\n", "99999999999 is beyond 67108864"),
-        (b"$%d\r\n" % (BULK + 1), "beyond"),
-        (b"*99999999\r\n", "99999999 is beyond 1048576"),
-        (b"*%d\r\n" % (ITEMS + 1), "beyond"),
-        (b":%d\r\n" % (2**63 + 1), "beyond"),
+        (b"$99999999999\r\n", "67108864, got 99999999999"),
+        (b"$%d\r\n" % (BULK + 1), "from -1 to"),
+        (b"*99999999\r\n", "1048576, got 99999999"),
+        (b"*%d\r\n" % (ITEMS + 1), "from -1 to"),
+        (b":%d\r\n" % (2**63 + 1), "from -1 to"),
         (
             b"*1\r\n*2\r\n$3\r\nout\r\n*1\r\n*2\r\n$3\r\n1-0\r\n*4\r\n$1\r\nh\r\n$1\r\nx\r\n$1\r\nd\r\n$67108865\r\n",
-            "beyond",
+            "from -1 to",
         ),
-        (b"$-2\r\n", "-2 is beyond"),
-        (b"*-2\r\n", "-2 is beyond"),
-        (b"$x\r\n", "no number"),
-        (b"$\r\n", "no number"),
-        (b"!what\r\n", "no RESP2"),
-        (b"\r\n", "no RESP2"),
-        (b"$2\r\nabcd", "does not end where it should"),
-        (b"$2\r\nab\n\r", "does not end where it should"),
-        (b"*1\r\n" * 50, "without end"),
-        (b"*1\r\n" * 9, "without end"),
-        (b"+" + b"a" * 200_000, "a line without end"),
-        (b"+" + b"a" * (LINE + 1000), "a line without end"),
+        (b"$-2\r\n", "got -2"),
+        (b"*-2\r\n", "got -2"),
+        (b"$x\r\n", "a number, got"),
+        (b"$\r\n", "a number, got"),
+        (b"!what\r\n", "RESP2"),
+        (b"\r\n", "RESP2"),
+        (b"$2\r\nabcd", "bulk string"),
+        (b"$2\r\nab\n\r", "bulk string"),
+        (b"*1\r\n" * 50, "nested"),
+        (b"*1\r\n" * 9, "nested"),
+        (b"+" + b"a" * 200_000, f"{LINE} bytes"),
+        (b"+" + b"a" * (LINE + 1000), f"{LINE} bytes"),
     ],
     ids=lambda value: f"{len(value)} bytes" if isinstance(value, bytes) else None,
 )
@@ -229,10 +229,10 @@ def test_many_small_things_are_a_large_reply_too(monkeypatch, read_from):
     assert len(read_from(written([1] * 100)).read()) == 100
     entry = [b"1-0", [b"h", b"x", b"d", b"y"]]
     for large in ([1] * 2000, [[]] * 2000, [[1] * 100] * 20, [[b"key", [entry] * 300]]):
-        with pytest.raises(ProtocolError, match="a reply of more than 10000 bytes"):
+        with pytest.raises(ProtocolError, match="reply .* 10000 bytes"):
             read_from(written(large)).read()
     for line in (b"+%b\r\n", b"-%b\r\n"):
-        with pytest.raises(ProtocolError, match="a reply of more than 10000 bytes"):
+        with pytest.raises(ProtocolError, match="reply .* 10000 bytes"):
             read_from(b"*4\r\n" + line % (b"a" * 3000) * 4).read()
 
 
@@ -282,7 +282,7 @@ def test_a_reply_has_a_largest_size(monkeypatch):
     small, large = [b"x" * 300, b"x" * 300], [b"x" * 600, b"x" * 600]
     replies = Replies(Pieces(written(small) * 5 + written(large), []).receive_into, 64)
     assert [plain(replies.read()) for _ in range(5)] == [small] * 5
-    with pytest.raises(ProtocolError, match="more than 1000 bytes"):
+    with pytest.raises(ProtocolError, match="reply .* 1000 bytes"):
         replies.read()
 
 
@@ -356,10 +356,10 @@ def test_a_timeout_is_kept_by_the_kernel_and_is_an_error():
         assert here.gettimeout() is None
         there.sendall(said)
         began_s = time.monotonic()
-        with pytest.raises(TimeoutError, match="no answer in time"):
+        with pytest.raises(TimeoutError, match="no answer"):
             receiver.read()
         waits_s.append(time.monotonic() - began_s)
-        with pytest.raises(TimeoutError, match="nothing more is taken"):
+        with pytest.raises(TimeoutError, match="sending"):
             receiver.send([bytes(2**20)] * 64)
         receiver.close()
         there.close()

@@ -57,7 +57,7 @@ def test_another_order_is_seen_on_each_ones_own_node(nodes, start, run, run_key)
     a, b, _ = nodes
     first, second = start(run, 0, [a, b], run_key=run_key), start(run, 1, [b, a], run_key=run_key)
     where = a.removeprefix("redis://")
-    other = "the `urls` of that host names another node for that worker than this one's"
+    other = "`urls` lists a different node for that worker on that host than on this one"
     assert only(first.sightings([1])) == f"worker 1 (host1, process 77) is alive on {where}: {other}"
     assert only(second.sightings([0])) == f"worker 0 (host0, process 77) is alive on {where}: {other}"
     assert not first.strangers() and not first.refused(), "it was only looked at"

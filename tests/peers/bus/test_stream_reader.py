@@ -132,7 +132,7 @@ def test_a_number_of_another_entry_is_an_error_and_nothing_is_taken(reading, num
     right, wrong = [entry(b"%d-0" % k) for k in (1, 2, 3)], [entry(b"1-0"), entry(b"2-0"), entry(number)]
     link, again = Link([[OUT.encode(), wrong]]), Link([[OUT.encode(), right]])
     reader = reading([link, again], Client(1, 2, 3))
-    with pytest.raises(BusError, match="host:1: its reply is not valid Redis"):
+    with pytest.raises(BusError, match="host:1: .*not valid Redis"):
         reader.receive(0.01, 1000)
     assert link.closed == 1 and reader.received_bytes == 0
     assert [found[0] for found in receive(reader)] == [1, 2, 3]
@@ -143,7 +143,7 @@ def test_an_entry_with_a_number_too_large_for_any_is_an_error_even_if_it_is_the_
     for run_key in (None, RUN_KEY):
         link = Link([[OUT.encode(), [entry(b"18446744073709551616-0")]]])
         reader = reading([link], Client(), authenticator(run_key))
-        with pytest.raises(BusError, match="its reply is not valid Redis"):
+        with pytest.raises(BusError, match="not valid Redis"):
             reader.receive(0.01, 1000)
 
 

@@ -39,6 +39,6 @@ def test_a_login_and_tls_are_seen():
 
 @pytest.mark.parametrize("url", ["redis://:word@h:port", "redis://:word@h:70000", "redis://:word@[::1"])
 def test_a_url_that_is_none_is_named_without_its_password(url):
-    with pytest.raises(UnreachableError, match="that is not a Redis URL") as caught:
+    with pytest.raises(UnreachableError, match="Redis URL") as caught:
         RedisUrl.of(url)
     assert "word" not in str(caught.value)

@@ -126,5 +126,5 @@ def test_anything_but_the_whole_vector_is_refused():
     codec: Codec = LowRank(SHAPES, 4)
     with pytest.raises(ValueError, match="whole vector of"):
         list(codec.pieces(Slice(0, SIZE - 1)))
-    with pytest.raises(ValueError, match="no rank 5; there are 1, 2, 3, 4, 6, 8, 12, 16, 24, 32"):
+    with pytest.raises(ValueError, match="rank .*1, 2, 3, 4, 6, 8, 12, 16, 24, 32.* 5"):
         LowRank(SHAPES, 5)

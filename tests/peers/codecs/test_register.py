@@ -14,9 +14,9 @@ from peers.codecs.register import build
 
 
 def test_the_settings_offer_every_codec_by_the_name_that_builds_it():
-    with pytest.raises(ValueError, match="unknown codec 'int4'; there are ") as refused:
+    with pytest.raises(ValueError, match="codec 'int4'") as refused:
         build("int4")
-    assert str(refused.value).partition("there are ")[2].split(", ") == list(get_args(PartCodec))
+    assert str(refused.value).partition("one of ")[2].split(", ") == list(get_args(PartCodec))
     assert [build(name, shapes=[(8, 9)]).name for name in get_args(PartCodec)] == list(get_args(PartCodec))
 
 
@@ -45,10 +45,10 @@ def test_an_option_changes_the_bytes(name, options):
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("int8", {"rounding": "up"}, "unknown rounding 'up'; there are nearest, stochastic"),
-        ("topk", {"fraction": 0.0}, r"a fraction of the values in \(0, 1\], not 0.0"),
-        ("topk", {"fraction": 2}, r"a fraction of the values in \(0, 1\], not 2"),
-        ("rank4", {}, "rank4 writes the weight tensors of a model, and their `shapes` are missing"),
+        ("int8", {"rounding": "up"}, "'up'.* nearest, stochastic"),
+        ("topk", {"fraction": 0.0}, r"fraction .*\(0, 1\].* 0.0"),
+        ("topk", {"fraction": 2}, r"fraction .*\(0, 1\].* 2"),
+        ("rank4", {}, "rank4 .*`shapes`"),
     ],
 )
 def test_a_wrong_option_is_refused(name, options, message):

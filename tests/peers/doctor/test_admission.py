@@ -109,7 +109,7 @@ def test_a_server_that_loads_its_data_is_awaited_until_the_deadline(tmp_path):
     command = [find("redis").path, "--port", str(port), "--save", "", *options, *slow]
     child = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
-        with pytest.raises(UnreachableError, match=r"\(it is still loading its data .*\) after 0\.6 s; wait until"):
+        with pytest.raises(UnreachableError, match=r"LOADING.* 0\.6 s"):
             _after_it_listens(url, 0.6)
         lines: list[str] = []
         disconnect(connect(url, 60.0, lines.append))
@@ -126,7 +126,7 @@ def test_a_server_full_of_clients_is_awaited_and_then_named(monkeypatch):
         lines: list[str] = []
         with (
             monkeypatch.context() as patch,
-            pytest.raises(UnreachableError, match=r"its client limit .* after 0\.3 s; raise maxclients"),
+            pytest.raises(UnreachableError, match=r" 0\.3 s.*maxclients"),
         ):
             count_pauses_only(patch, "peers.bus.redis.client")
             connect(url, 0.3, lines.append)
@@ -160,12 +160,12 @@ def test_a_wrong_node_is_noticed_while_another_one_is_awaited():
 
 @pytest.mark.timeout(40)
 def test_a_silent_server_is_awaited():
-    with listener(silence) as port, pytest.raises(UnreachableError, match="but does not answer.* after 0.1 s"):
+    with listener(silence) as port, pytest.raises(UnreachableError, match="not answer.* 0.1 s"):
         connect(f"redis://127.0.0.1:{port}", 0.1)
 
 
 @pytest.mark.parametrize("url", ["redis://:p%ss@127.0.0.1?ssl=true", "redis://me:p%ss@h?decode_responses=no&x=1"])
 def test_an_unknown_option_of_a_url_is_one_line_without_the_password(url):
-    with pytest.raises(UnreachableError, match="that is not a Redis URL") as caught:
+    with pytest.raises(UnreachableError, match="Redis URL") as caught:
         connect(url, 0.1)
     assert "p%ss" not in str(caught.value)

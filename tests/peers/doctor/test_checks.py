@@ -112,7 +112,7 @@ def test_each_check_bears_the_name_of_its_findings(redis_url):
 @pytest.mark.parametrize(
     ("cause", "seen"),
     [
-        (socket.gaierror(-2, "Name or service not known"), "the name is not found"),
+        (socket.gaierror(-2, "Name or service not known"), "resolved"),
         (ConnectionRefusedError(111, "Connection refused"), "nothing listens on that port"),
         (OSError(113, "No route to host"), "no route to that host"),
         (TimeoutError(110, "Connection timed out"), "no answer in time"),
@@ -166,7 +166,11 @@ def test_states(check: Callable[[Node], Finding], node: Told, state: str):
 
 @pytest.mark.parametrize(
     ("ahead_s", "state", "seen"),
-    [(0.5, OK, "0.500 s ahead of ours"), (-0.75, WARN, "0.750 s behind ours"), (2.0, WARN, "2.000 s ahead of ours")],
+    [
+        (0.5, OK, "0.500 s ahead of this host"),
+        (-0.75, WARN, "0.750 s behind this host"),
+        (2.0, WARN, "2.000 s ahead of this host"),
+    ],
 )
 def test_a_clock_that_is_ahead_or_behind(monkeypatch, ahead_s, state, seen):
     monkeypatch.setattr(checks.time, "time", lambda: 1000.0)

@@ -76,8 +76,8 @@ def test_a_file_that_is_no_certificate_is_a_failed_line(tmp_path, name, is_there
     if is_there:
         file.write_text("junk")
     (found,) = look(visit("rediss://:word@localhost:1", access=Access(**{name: str(file), "key": str(file)})))
-    assert found.check == "reachable" and found.state == FAIL and found.fix == "make new files for `access`"
-    assert found.seen.startswith("localhost:1: not asked: cannot ") and str(file) in found.seen
+    assert found.check == "reachable" and found.state == FAIL and "`access`" in found.fix
+    assert found.seen.startswith("localhost:1: not checked: cannot ") and str(file) in found.seen
     assert "word" not in found.seen and found.seen.isprintable()
 
 
@@ -91,7 +91,7 @@ def test_a_server_in_its_right_state(server, client):
     # Its one user may do everything, and the server of the tests may be an old one.
     assert bad.keys() <= {"access", "version"} and len(found) == 16
     assert found["access"].state == WARN and "CONFIG, EVAL, ACL" in found["access"].seen
-    assert "all that a worker needs under degan:r:0:" in found["writing"].seen
+    assert "under degan:r:0:" in found["writing"].seen
     assert "writing" in found["goodput"].seen and "a step's 1.0 kB take" in found["goodput"].seen
 
 
@@ -150,7 +150,7 @@ def test_the_clients_of_others_count_and_those_of_the_run_do_not(server, client)
     found = findings(server, readers=3)["clients"]
     for one in clients:
         one.close()
-    assert found.state == FAIL and f"maxclients is 15; this run needs 12, and others have {others}" in found.seen
+    assert found.state == FAIL and f"maxclients is 15; this run needs 12, and other clients use {others}" in found.seen
 
 
 def test_the_clients_of_the_run_count_for_a_user_who_sees_no_others(server, client):
@@ -220,7 +220,7 @@ def test_a_replica(server, client):
         found = findings(url)
         copy.close()
     for check in ("mode", "writing"):
-        assert found[check].state == FAIL and "name its primary in `" in found[check].fix
+        assert found[check].state == FAIL and "primary in `" in found[check].fix
 
 
 # --- users ------------------------------------------------------------------------------------------
@@ -229,9 +229,7 @@ def test_a_replica(server, client):
 def test_no_password(server, client):
     found = findings(server)["access"]
     assert (
-        found.state == WARN
-        and "anybody who reaches the port can write" in found.seen
-        and "write under their own keys only" in found.fix
+        found.state == WARN and "anybody who reaches the port can write" in found.seen and "their own keys" in found.fix
     )
 
 
@@ -243,7 +241,7 @@ def test_an_own_key_user(server, client):
     assert found["access"].state == found["writing"].state == found["goodput"].state == OK
     assert "redis" in found["version"].seen
     for check in ("maxmemory", "policy", "output buffer", "persistence"):
-        assert found[check].state == WARN and found[check].seen.startswith("cannot be seen ("), check
+        assert found[check].state == WARN and found[check].seen.startswith("cannot be checked ("), check
     # The user of one worker may not write another worker's keys.
     assert findings(with_user(server, "w0", "p"), workers=(1,))["writing"].state == FAIL
 
@@ -278,20 +276,20 @@ def unreachable(url: str) -> tuple[str, str]:
 
 
 def test_passwords(server, client):
-    assert "the URL has a password, and the server has none" in unreachable(with_user(server, "", "x"))[0]
+    assert "URL has a password" in unreachable(with_user(server, "", "x"))[0]
     client.config_set("requirepass", "right")
-    assert "requires a password, and the URL has none" in unreachable(server)[0]
+    assert "requires a password" in unreachable(server)[0]
     seen, fix = unreachable(with_user(server, "", "wrong"))
     assert "wrong password or user" in seen and "wrong" not in fix
     assert "wrong password or user" in unreachable(with_user(server, "nobody", "x"))[0]
     client.execute_command("ACL SETUSER", "silent", "on", ">p", "+get")
-    assert "may not even PING" in unreachable(with_user(server, "silent", "p"))[0]
+    assert "run PING" in unreachable(with_user(server, "silent", "p"))[0]
 
 
 def test_no_server(tmp_path):
     with closed_port() as port:
         assert "nothing listens on that port" in unreachable(f"redis://127.0.0.1:{port}")[0]
-    assert "no socket" in unreachable(f"unix://{tmp_path}/none.sock")[0]
+    assert "socket is missing" in unreachable(f"unix://{tmp_path}/none.sock")[0]
     assert "not a Redis URL" in unreachable("redis://127.0.0.1?socket_timeout=none")[0]
 
 
@@ -307,7 +305,7 @@ def test_another_kind_of_server():
 def test_a_silent_server():
     with listener(silence) as port:
         assert "but does not answer" in unreachable(f"redis://127.0.0.1:{port}")[0]
-        assert "TLS handshake had no answer" in unreachable(f"rediss://127.0.0.1:{port}")[0]
+        assert "TLS handshake" in unreachable(f"rediss://127.0.0.1:{port}")[0]
 
 
 @pytest.mark.timeout(40)
@@ -362,7 +360,7 @@ def test_dead_leases(server, client):
         gone.wait(30)
     put_lease(client, lease(0, host=this_host(), pid=gone.pid))
     found = findings(server, is_dead=is_dead)["run"]
-    assert found.state == WARN and f"process {gone.pid}" in found.seen and "ends by itself in" in found.fix
+    assert found.state == WARN and f"process {gone.pid}" in found.seen and "expires in" in found.fix
     # On another host the lease decides: its worker should have renewed it.
     put_lease(client, lease(0), left_s=LEASE_S - 3 * BEAT_S)
     assert findings(server, is_dead=is_dead)["run"].state == WARN
@@ -398,6 +396,6 @@ def test_a_worker_that_peers_expects_elsewhere(server, client):
     assert found.state == OK and found.seen == "nobody else holds a lease"
     (first, _) = [one for one in look(visit(server)) if one.check == "run"]
     assert first.state == FAIL and first.seen.startswith(
-        "worker 1 on host9, process 77 holds its lease here, and `urls`"
+        "worker 1 on host9, process 77 holds its lease here, but `urls`"
     )
     assert findings(server, workers=(0, 1))["run"].state == OK

@@ -116,7 +116,7 @@ def test_the_saved_values_go_on():
     after = other.load_plain(plain, Schedule(SIZE, FIRST))
     assert (after.parts, after.since) == (16, 32)
     assert other.to_plain(after) == plain
-    with pytest.raises(ValueError, match="no choice"):
+    with pytest.raises(ValueError, match="number of parts"):
         other.load_plain(plain | {"parts": 7}, schedule)
 
 

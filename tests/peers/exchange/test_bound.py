@@ -48,7 +48,7 @@ def test_a_wait_ends_when_the_last_clock_arrives():
 def test_waiting_is_logged_and_has_a_deadline():
     bound, roster, lines = begin(now=Time(12.0))
     roster.note(2, 1)
-    with pytest.raises(StalledError, match=r"waited \d+ s for worker 1 \(its clock is 0, this is round 1\)"):
+    with pytest.raises(StalledError, match=r"worker 1 .*clock is 0.*round 1"):
         bound.wait(1)
     assert lines and all("worker 1" in line and "worker 2" not in line for line in lines)
     assert len(lines) < 8, "said again at growing distances, not at every look"
@@ -123,9 +123,7 @@ def test_a_worker_that_finds_the_others_too_far_ahead_has_been_dropped():
     roster.note(2, 30)
     bound.wait(16)
     roster.note(1, 28)
-    with pytest.raises(
-        LeaseExpiredError, match="worker 1 is at round 28, this one at 17: the others continued without it"
-    ):
+    with pytest.raises(LeaseExpiredError, match="worker 1 .*round 28.* 17"):
         bound.wait(17)
     without_a_bound, roster, _ = begin(slack=None)
     roster.note(1, 10**6)

@@ -39,7 +39,7 @@ def test_an_attack_is_one_item_of_the_faults(text, found):
 
 @pytest.mark.parametrize("text", ["w7:attack:sing_flip", "w1:attack:", "w1:attack"])
 def test_an_unknown_attack_is_a_persons_error(text):
-    with pytest.raises(SetupError, match="one of the attacks sign_flip, scale"):
+    with pytest.raises(SetupError, match="sign_flip, scale"):
         attack_of(text, 7)
 
 

@@ -129,7 +129,7 @@ def test_a_state_without_sense_is_malformed(monkeypatch, meta):
     """The error is none of our own, so that the worker asks another peer."""
     fleet = Lockstep(monkeypatch, 2, make_layout(SIZE), SIZE, rules(slack=1), first=[0])
     monkeypatch.setattr("peers.exchange.exchange.await_state", lambda *args: ({}, meta))
-    with pytest.raises(MessageError, match="the state of worker 0"):
+    with pytest.raises(MessageError, match="^malformed: .*worker 0"):
         fleet.join(1, 0, {}, lambda *state: None)
 
 

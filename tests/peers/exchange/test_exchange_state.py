@@ -31,7 +31,7 @@ def test_the_saved_state_is_that_after_everything_has_been_published(monkeypatch
     # The codec sends one value of ten, the largest.
     np.testing.assert_array_equal(arrays["kept"], [*range(1, SIZE), 0])
     sender.drain = lambda timeout_s, log=None: False
-    with pytest.raises(StalledError, match="did not accept all messages within"):
+    with pytest.raises(StalledError, match="Redis .*messages"):
         exchange.state()
 
 

@@ -226,7 +226,7 @@ def test_a_round_is_not_over_before_its_own_term_has_been_published(monkeypatch,
     for round in range(1, 5):
         waits = []
         exchange.exchange(np.ones(SIZE, np.float32))
-        assert waits == ([f"our own round {round} to be published"] if round > free else [])
+        assert waits == ([f"this worker's own round {round} to be published"] if round > free else [])
 
 
 def test_the_own_norms_are_a_measure_as_late_as_the_bound_allows(monkeypatch):

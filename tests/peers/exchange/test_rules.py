@@ -226,7 +226,7 @@ def test_the_bound_that_the_options_ask_for():
         roster.note(peer, 1)
     # A lag of two rounds is within the bound, and worker 3 is absent.
     assert bound.wait(3) == (0, 2)
-    with pytest.raises(StalledError, match="waited 0 s for worker 0 .its clock is 1, this is round 4"):
+    with pytest.raises(StalledError, match="worker 0 .*clock is 1.*round 4"):
         bound.wait(4)
     lead = 2 + 2 + 3
     for peer in (0, 2):

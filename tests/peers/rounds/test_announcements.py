@@ -78,7 +78,7 @@ def test_a_state_that_cannot_be_read_costs_no_part_in_the_round(monkeypatch):
     found = lead_and_follow(monkeypatch, fleet, [lambda w=w: next(fleet.data[w]) for w in range(2)], spoils, True)
     assert all(found)
     lines = [line for line in fleet.lines[1] if line.startswith("round")]
-    assert lines == ["round 2: worker 0 has no state of round 1 any more"]
+    assert lines == ["round 2: worker 0 no longer has the state of round 1"]
 
 
 def test_a_state_without_its_counters_is_not_taken(monkeypatch):

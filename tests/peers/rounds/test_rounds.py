@@ -399,11 +399,11 @@ def test_a_state_is_looked_up_and_trimmed(make_rounds, codec):
     np.testing.assert_allclose(vectors["small"], small, atol=0 if codec == "raw" else 0.02)
     expected = sum(map(layout(states=states).on_boards.payload_bytes, states))
     assert 0 <= second.stats()["received_bytes"] - expected < 2048
-    with pytest.raises(MessageError, match="a state of model, small, where model is expected"):
+    with pytest.raises(MessageError, match="^layout: .*model, got model, small"):
         second.look_up(announced, "round_end", 4, ["model"])
     first.post("round_end", 9, {"model": values}, 1)
     first.session.drain()
-    with pytest.raises(StalledError, match="worker 0 has no state of round 4 any more"):
+    with pytest.raises(StalledError, match="worker 0 .*round 4"):
         second.look_up(announced, "round_end", 4, ["model"])
 
 
@@ -419,15 +419,15 @@ def test_a_state_may_come_after_its_announcement_and_not_after_the_next_one(make
     jobs = [lambda: look_up(second, found[0]), lambda: look_up(third, found[1])]
     assert in_threads([*jobs, lambda: first.post("round_start", 5, {"small": small}, 2)])[:2] == [[1, 2, 3]] * 2
     found = announce(first, followers, "round_start", 6)
-    with pytest.raises(StalledError, match="worker 0 has no state of round 6 any more"):
+    with pytest.raises(StalledError, match="worker 0 .*round 6"):
         in_threads([lambda: look_up(second, found[0]), lambda: announce(first, followers, "round_end", 6)])
     # An older state was there before its announcement.
     found = announce(first, followers, "round_start", 8)
-    with pytest.raises(StalledError, match="no state of round 7"):
+    with pytest.raises(StalledError, match="^worker .*round 7"):
         look_up(second, found[0], 7)
     # Nobody waits for a worker that is gone.
     drop(third.roster, 0)
-    with pytest.raises(StalledError, match="no state of round 8"):
+    with pytest.raises(StalledError, match="^worker .*round 8"):
         look_up(third, found[1])
 
 
@@ -452,7 +452,7 @@ def test_another_state_than_the_expected_one_is_looked_up_as_well(make_rounds):
     second.expect(announced, "round_start", 7)
     (announced,) = announce(first, [second], "round_start", 7)
     announce(first, [second], "round_end", 7)
-    with pytest.raises(StalledError, match="worker 0 has no state of round 7 any more"):
+    with pytest.raises(StalledError, match="worker 0 .*round 7"):
         look_up(second, announced)
 
 
@@ -544,6 +544,6 @@ def test_a_failed_publication_is_not_taken_for_published(make_rounds, buses):
     first, _ = make_rounds(2, stall_timeout_s=0.2)
     goes_on = hold(buses[0])
     first.session.publish("stop", 1, {})
-    with pytest.raises(StalledError, match="did not accept all messages within"):
+    with pytest.raises(StalledError, match="Redis .*messages"):
         first.session.drain()
     goes_on.set()

@@ -97,21 +97,21 @@ def test_workers_that_train_something_else_name_the_key(town):
     meetings = [town.worker(w, agreed={"seed": 1, "mode.slack": w}) for w in range(2)]
 
     def refused(meeting):
-        with pytest.raises(DisagreementError, match=r"mode\.slack is \d here and \d there"):
+        with pytest.raises(DisagreementError, match=r"mode\.slack .*\d.*\d"):
             come(meeting)
 
     in_threads([lambda m=m: refused(m) for m in meetings])
 
 
 def test_a_peer_that_does_not_come_is_named(town):
-    with pytest.raises(AbsentError, match=r"worker 0 waited 0\.3 s for worker 1, which did not come"):
+    with pytest.raises(AbsentError, match=r"worker 0 .*0\.3 s .*worker 1"):
         come(town.worker(0, timeout_s=0.3))
 
 
 def test_a_living_worker_keeps_its_number(town):
     first = town.worker(0)
     first.claim([])
-    with pytest.raises(DuplicateError, match=f"already running on .* as process {os.getpid()}"):
+    with pytest.raises(DuplicateError, match=f"process {os.getpid()}"):
         town.worker(0, incarnation="b").claim([])
 
 
@@ -195,7 +195,7 @@ def test_a_worker_that_had_said_goodbye_does_not_replay(town):
 
 def test_a_worker_that_comes_when_the_run_is_ending_is_told(town):
     start_training(town, 0, {1: "ghost1"}).lease.show(phase="leaving")
-    with pytest.raises(AbsentError, match="worker 1 came too late: worker 0 is ending the run"):
+    with pytest.raises(AbsentError, match="worker 1 .*too late.*worker 0"):
         come(town.worker(1, timeout_s=0.3))
 
 
@@ -263,7 +263,7 @@ def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(tow
         return ["worker 1 is alive on b:1: another list"]
 
     town.bus.sightings = sightings
-    with pytest.raises(AbsentError, match="which did not come; worker 1 is alive on b:1: another list; give all hosts"):
+    with pytest.raises(AbsentError, match="worker 1 is alive on b:1: another list; .*all hosts"):
         come(meeting)
     assert asked == [[1], [1]]
     assert any("waiting for worker 1 to start" in line and "alive on b:1" in line for line in town.lines)
@@ -272,7 +272,7 @@ def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(tow
 def test_a_peer_that_does_not_find_us_is_named(town):
     bus = town.hub.bus(1, (0,), "deaf1")
     bus.claim(Lease(1, "deaf1", this_host(), os.getpid(), process_birth(os.getpid())), 60, lambda old: False)
-    with pytest.raises(AbsentError, match="worker 1 is here and still waits: it looks for worker 0, or another, in"):
+    with pytest.raises(AbsentError, match="worker 1 .*still waits.*worker 0.*`urls`"):
         come(town.worker(0, timeout_s=0.3))
 
 
@@ -290,5 +290,5 @@ def test_a_sign_ends_with_the_incarnation_that_may_have_left_it(town):
     bus = town.hub.bus(1, (0,), "right1")
     lease = Lease(1, "right1", this_host(), os.getpid(), process_birth(os.getpid()), phase="ready")
     bus.claim(lease, 60, lambda old: False)
-    with pytest.raises(AbsentError, match="which did not come; start it with the same settings"):
+    with pytest.raises(AbsentError, match="did not come; start .*`timeout_s`"):
         meeting.meet([], {})

@@ -65,7 +65,7 @@ def test_a_full_queue_makes_the_submitter_wait_and_then_fail(monkeypatch):
     assert started.wait(10)
     pool.submit(lambda: None)
     pool.submit(lambda: None)
-    with pytest.raises(StalledError, match="3 jobs"):
+    with pytest.raises(StalledError, match="3 messages"):
         pool.submit(lambda: None, timeout_s=0.05)
     release.set()
     pool.submit(lambda: None, timeout_s=10)

@@ -63,7 +63,7 @@ def test_a_state_is_read_as_it_was_given(giver, joiner):
 def test_a_state_larger_than_the_expected_one_comes_without_its_entries(giver, joiner):
     large = layout_of(b"testtest", {"weights": 10**6})
     post_state(giver, large, "joiner", 0, {"weights": np.ones(10**6, np.float32)}, {})
-    with pytest.raises(MessageError, match="a state of nothing, where moments, weights is expected"):
+    with pytest.raises(MessageError, match="^layout: .*moments, weights, got nothing"):
         fetch_state(joiner, LAYOUT, 3, SOUGHT)
 
 
@@ -166,7 +166,7 @@ def test_a_state_is_awaited_and_meanwhile_other_failures_are_looked_for(giver, j
 def test_a_state_that_does_not_come_names_its_giver(giver, joiner, monkeypatch):
     hours = Hours()
     monkeypatch.setattr(states, "time", hours)
-    with pytest.raises(StalledError, match="worker 3 has not sent its state"):
+    with pytest.raises(StalledError, match="worker 3 .*not sent"):
         wait_for(joiner)
     assert 125.0 <= hours.now <= 126.0, "a lease, and some patience"
 

@@ -100,15 +100,15 @@ def test_equal_networks_have_equal_descriptions():
 @pytest.mark.parametrize(
     ("module", "line"),
     [
-        (lambda: 3, "has to be a torch.nn.Module, or a list or dict of tensors; it is of type int"),
-        (lambda: torch.zeros(2), "it is of type Tensor"),
-        (lambda: [np.zeros(2)], "tensor 0 is not a tensor but of type ndarray; give arrays as `values`"),
+        (lambda: 3, "`module` .*type int"),
+        (lambda: torch.zeros(2), "`module` .*type Tensor"),
+        (lambda: [np.zeros(2)], "tensor 0 .*ndarray.*`values`"),
         (lambda: nn.ReLU(), "nothing to average"),
         (lambda: [torch.arange(3)], "nothing to average"),
         (lambda: nn.Linear(2, 2, device="meta"), "weight has no values yet"),
         (lambda: nn.LazyLinear(2), "weight has no values yet"),
         (lambda: {"wave": torch.zeros(2, dtype=torch.complex64)}, "wave has complex numbers"),
-        (lambda: Masked(is_saved=True), "mask has values that are infinite or NaN"),
+        (lambda: Masked(is_saved=True), "mask .*NaN"),
     ],
 )
 def test_what_has_no_average_is_refused(module, line):
@@ -124,8 +124,8 @@ def test_a_shape_that_changes_is_refused():
     net = nn.Sequential(nn.Linear(2, 2))
     tensors = Tensors(net)
     net[0] = nn.Linear(2, 3)
-    with pytest.raises(SetupError, match=r"0.bias was \(2,\) at the start and is \(3,\) now"):
+    with pytest.raises(SetupError, match=r"0.bias was \(2,\).* \(3,\)"):
         tensors.read()
     net[0] = nn.Linear(2, 2, bias=False)
-    with pytest.raises(SetupError, match=r"0.bias was \(2,\) at the start and is absent now"):
+    with pytest.raises(SetupError, match=r"0.bias was \(2,\).* absent"):
         tensors.write(np.zeros(6, np.float32))

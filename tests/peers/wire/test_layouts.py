@@ -71,7 +71,7 @@ def test_states_are_exact_and_parts_may_be_where_they_travel_whole(codec, may_be
     if "raw" in usual:
         assert Assembler(layout).feed(entry).is_whole == (codec != "raw")
     else:
-        with pytest.raises(MessageError, match="does not fit here"):
+        with pytest.raises(MessageError, match="^layout: "):
             Assembler(layout).feed(entry)
     ((head, payload),) = encode_vector(layout, "part", 1, Slice(0, 2000), part)
     assert not Assembler(layout).feed(Entry(1, "a", 1, True, head, payload)).is_whole
@@ -91,7 +91,7 @@ def test_another_message_in_the_middle_of_a_part_ends_it(kind):
     assembler = Assembler(layout)
     assert assembler.feed(Entry(1, "a", 1, True, *first)) is None
     assembler.feed(Entry(1, "a", 2, True, *other))
-    with pytest.raises(MessageError, match="without those before it"):
+    with pytest.raises(MessageError, match="^incomplete: "):
         assembler.feed(Entry(1, "a", 3, True, *last))
 
 

@@ -61,7 +61,7 @@ def test_fields_survive():
     fields = {"worker": 3, "text": "ä", "list": [1, 2.5, None]}
     message = Assembler(layout).feed(entries(encode_fields(layout, "hello", 7, fields))[0])
     assert (message.kind, message.round, message.fields) == ("hello", 7, fields)
-    with pytest.raises(ValueError, match="does not fit"):
+    with pytest.raises(ValueError, match="limit is 65536"):
         encode_fields(layout, "hello", 0, {"x": "y" * 70_000})
 
 
