@@ -49,7 +49,11 @@ class UnreachableError(SetupError):
             f"no Redis answers at {address} ({seen}) after {after_s:g} s" if after_s else f"Redis at {address}: {seen}"
         )
         super().__init__(f"{tried}; {fix}")
-        self.address, self.seen, self.fix, self.after_s, self.code = address, seen, fix, after_s, code
+        self.address = address
+        self.seen = seen
+        self.fix = fix
+        self.after_s = after_s
+        self.code = code
 
 
 class DuplicateError(SetupError):
@@ -67,7 +71,9 @@ class DuplicateError(SetupError):
             self.code, "give this worker another number, stop that process first, or replace it with {take_over}"
         )
         super().__init__(f"worker {worker} is already running on {host.split('/', 1)[0]} as process {pid}; {fix}")
-        self.worker, self.host, self.pid = worker, host, pid
+        self.worker = worker
+        self.host = host
+        self.pid = pid
 
 
 class DisagreementError(SetupError):
@@ -112,7 +118,7 @@ class LeaseExpiredError(PeersError):
     code = "lease_expired"
 
 
-class UnseenError(PeersError):
+class NotReportedError(PeersError):
     """A server does not provide the requested information. The message says why."""
 
     code = "unseen"

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 
-class Busy:
+class BusyTimer:
     """A context manager that accumulates the time during which at least one thread is inside it.
 
     Args:

@@ -23,7 +23,9 @@ class Outage:
     """
 
     def __init__(self, what: str, log: Callable[[str], None], now: Callable[[], float] = time.monotonic):
-        self._what, self._log, self._now = what, log, now
+        self._what = what
+        self._log = log
+        self._now = now
         self._lock = threading.Lock()
         self._since: float | None = None
         self._is_logged = False
@@ -59,8 +61,10 @@ class Outage:
         with self._lock:
             if self._since is None:
                 return
-            lasted_s, was_logged = self._now() - self._since, self._is_logged
-            self._since, self._is_logged = None, False
+            lasted_s = self._now() - self._since
+            was_logged = self._is_logged
+            self._since = None
+            self._is_logged = False
             self._uncounted += not was_logged
             if was_logged:
                 self._quiet_until = self._now() + QUIET_S

@@ -190,7 +190,9 @@ def _parsed(item: str) -> Fault:
     match = _ITEM.fullmatch(item)
     if match is None:
         raise _wrong(item, SHAPE)
-    is_redis, step, hook = match["who"] == "redis", match["step"], match["hook"] or BEGIN
+    is_redis = match["who"] == "redis"
+    step = match["step"]
+    hook = match["hook"] or BEGIN
     action, *arguments = match["what"].split(":")
     allowed = REDIS_ACTIONS if is_redis else WORKER_ACTIONS
     if action not in allowed:
@@ -212,10 +214,12 @@ def _parsed(item: str) -> Fault:
 
 
 def _check_arguments(item: str, action: str, arguments: list[str]) -> None:
-    expected, is_right = "no argument", not arguments
+    expected = "no argument"
+    is_right = not arguments
     match action:
         case "stop":
-            expected, is_right = "seconds, as in stop:8s", len(arguments) == 1 and _are_seconds(arguments)
+            expected = "seconds, as in stop:8s"
+            is_right = len(arguments) == 1 and _are_seconds(arguments)
         case "slow":
             expected = "a factor of at least 1, as in slow:10"
             is_right = len(arguments) == 1 and _is_factor(arguments[0])
@@ -255,7 +259,8 @@ def _drawn(item: str, workers: int | None) -> list[Fault]:
         raise _wrong(item, shape)
     if not workers:
         raise _wrong(item, "a number of workers to draw from")
-    actions, every = words["actions"].split("+"), int(numbers["every"])
+    actions = words["actions"].split("+")
+    every = int(numbers["every"])
     if unknown := [action for action in actions if action not in DRAWN]:
         raise _wrong(item, f"actions of {', '.join(DRAWN)}, not {unknown[0]!r}")
     if not every:
@@ -267,7 +272,8 @@ def _drawn(item: str, workers: int | None) -> list[Fault]:
 
 
 def _draw_one(draw: random.Random, action: str, step: int, workers: int) -> Fault:
-    number, seconds = draw.randrange(workers), f"{draw.randint(1, 8)}s"
+    number = draw.randrange(workers)
+    seconds = f"{draw.randint(1, 8)}s"
     if action in DRAWN_REDIS:
         return Fault(True, number, step, BEGIN, DRAWN_REDIS[action], (seconds,))
     hook = draw.choice((BEGIN, *WIRE_HOOKS, "before_apply"))

@@ -34,7 +34,9 @@ class FaultyBus:
     """
 
     def __init__(self, bus: Bus, plan: Plan, act: Callable[[Fault], None]):
-        self._bus, self._plan, self._act = bus, plan, act
+        self._bus = bus
+        self._plan = plan
+        self._act = act
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._bus, name)

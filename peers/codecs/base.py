@@ -80,7 +80,7 @@ def round_off(codec: Codec, values: np.ndarray) -> np.ndarray:
     return values
 
 
-def forget_what_is_not_finite(kept: np.ndarray) -> None:
+def zero_non_finite(kept: np.ndarray) -> None:
     """Zero the infinite and NaN values of `kept`."""
     is_finite = np.isfinite(kept)
     if not is_finite.all():

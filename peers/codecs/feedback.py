@@ -32,7 +32,8 @@ class ErrorFeedback:
         """Encode the float32 (chunk.size,) values at `chunk` of the vector, without modifying them."""
         if self._kept is None:
             return self.codec.encode(values)
-        kept, scratch = self._kept[chunk.start : chunk.stop], self._scratch[: chunk.size]
+        kept = self._kept[chunk.start : chunk.stop]
+        scratch = self._scratch[: chunk.size]
         return self.codec.at(chunk).encode_and_keep(values, kept, scratch)
 
     def state(self) -> np.ndarray:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from peers.codecs.base import Codec, as_bytes, forget_what_is_not_finite
+from peers.codecs.base import Codec, as_bytes, zero_non_finite
 from peers.codecs.exact import RAW_BYTES
 from peers.types import Buffer
 
@@ -71,7 +71,7 @@ class Half(Codec):
             self._cast(written, scratch)
             np.subtract(kept, scratch, out=kept)
         if not is_finite:
-            forget_what_is_not_finite(kept)
+            zero_non_finite(kept)
         return as_bytes(written)
 
     def _write(self, values: np.ndarray) -> tuple[np.ndarray, bool]:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from peers.codecs.base import CHUNK_BYTES, Codec, as_bytes, forget_what_is_not_finite
+from peers.codecs.base import CHUNK_BYTES, Codec, as_bytes, zero_non_finite
 from peers.codecs.quantised import Int8
 from peers.types import Buffer, Slice
 
@@ -37,7 +37,7 @@ CODES = np.stack([np.arange(256) >> 4, np.arange(256) & 15], axis=1).astype(np.f
 PIECE_VALUES = CHUNK_BYTES
 
 
-class Matrix(NamedTuple):
+class MatrixSpan(NamedTuple):
     """The offset of a weight tensor in the vector, and its shape as a matrix."""
 
     start: int
@@ -68,13 +68,13 @@ class LowRank(Codec):
         self._int8 = Int8()
         # Keeps a sum of `rank` products of two codes, one of them shifted, within 2^24.
         self._most_shift = int(math.log2(2**24 / (rank * ZERO * ZERO)))
-        self._matrices: list[Matrix] = []
+        self._matrices: list[MatrixSpan] = []
         others = [np.arange(0)]
         start = 0
         for shape in self._shapes:
             size = math.prod(shape)
             rows = shape[0] if shape else 1
-            matrix = Matrix(start, rows, size // max(1, rows))
+            matrix = MatrixSpan(start, rows, size // max(1, rows))
             if self._matrix_bytes(matrix) < size:
                 self._matrices.append(matrix)
             else:
@@ -105,7 +105,7 @@ class LowRank(Codec):
     def at(self, piece: Slice) -> Codec:
         return self._pieces[piece]
 
-    def _matrix_bytes(self, matrix: Matrix) -> int:
+    def _matrix_bytes(self, matrix: MatrixSpan) -> int:
         return 4 + self._rank + -(-self._rank * (matrix.rows + matrix.columns) // 2)
 
     def encoded_bytes(self, count: int) -> int:
@@ -122,7 +122,7 @@ class LowRank(Codec):
             payload = self.encode(values)
             self.decode(payload, kept)
             np.subtract(values, kept, out=kept)
-        forget_what_is_not_finite(kept)
+        zero_non_finite(kept)
         return payload
 
     def _write(self, matrix: np.ndarray) -> np.ndarray:
@@ -192,7 +192,8 @@ def coded(matrix: np.ndarray, rank: int, unit: np.float32) -> tuple[np.ndarray, 
     unit = unit or pairs.max()
     halved = np.maximum(np.floor(np.log2(unit / pairs)), 0)
     left_steps = np.where(steps[0] > 0, steps[0], 1)
-    lefts, rights = left / left_steps, right * left_steps / (unit * np.exp2(-halved))
+    lefts = left / left_steps
+    rights = right * left_steps / (unit * np.exp2(-halved))
     lefts, rights = (np.clip(np.rint(codes.T), -TOP, TOP) for codes in (lefts, rights))
     return lefts, rights, halved, unit
 

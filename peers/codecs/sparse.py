@@ -15,7 +15,7 @@ import math
 
 import numpy as np
 
-from peers.codecs.base import Codec, as_bytes, forget_what_is_not_finite
+from peers.codecs.base import Codec, as_bytes, zero_non_finite
 from peers.codecs.exact import Raw
 from peers.errors import MessageError
 from peers.types import Buffer
@@ -71,7 +71,8 @@ class Sparse(Codec):
     def encode(self, values: np.ndarray) -> Buffer:
         if not math.isnan(self._rest):
             return self._write(values, self.choose(values))
-        is_missing, count = np.isnan(values), self.sent(values.size)
+        is_missing = np.isnan(values)
+        count = self.sent(values.size)
         positions = np.flatnonzero(~is_missing)
         if positions.size != count:
             # If too few values are numbers, some NaNs are sent.
@@ -86,7 +87,7 @@ class Sparse(Codec):
         is_finite = np.isfinite(kept[positions]).all()
         kept[positions] = 0
         if not is_finite:
-            forget_what_is_not_finite(kept)
+            zero_non_finite(kept)
         return payload
 
     def _write(self, values: np.ndarray, positions: np.ndarray) -> Buffer:

@@ -13,13 +13,13 @@ import time
 from functools import partial
 
 from peers.bus.redis.client import REPLY_BYTES
-from peers.bus.redis.complaints import complaint_of, printable
-from peers.bus.redis.sightings import client_name
+from peers.bus.redis.complaints import known_cause, printable
+from peers.bus.redis.misplaced import client_name
 from peers.codecs.base import CHUNK_BYTES
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
-from peers.doctor.node import PROBE_S, Node
+from peers.doctor.node import PROBE_S, InspectedNode
 from peers.doctor.traces import left_over
-from peers.errors import UnseenError
+from peers.errors import NotReportedError
 from peers.wording import term
 
 # Larger than any network's MTU.
@@ -39,12 +39,13 @@ PINGS, MOST_PINGS_S, FAR_S = 20, 2.0, 0.1
 # --- server and ACL user --------------------------------------------------------------------------
 
 
-def mode(node: Node) -> Finding:
+def mode(node: InspectedNode) -> Finding:
     """Check that the server is a standalone primary."""
     try:
         hello = node.hello()
-        name, role = hello["mode"], hello.get("role", "")
-    except (UnseenError, KeyError):
+        name = hello["mode"]
+        role = hello.get("role", "")
+    except (NotReportedError, KeyError):
         # A server before Redis 6 does not know HELLO.
         name, role = str(node.info()["redis_mode"]), str(node.info()["role"])
     if name == "sentinel":
@@ -60,7 +61,7 @@ def mode(node: Node) -> Finding:
     return Finding("mode", OK, printable(f"{name}, {role or 'of no role'}"))
 
 
-def packets(node: Node) -> Finding:
+def packets(node: InspectedNode) -> Finding:
     """Check that large messages arrive. A tunnel may silently drop packets that exceed its MTU."""
     node.ask("PING")
     # Even an error reply shows that the message arrived.
@@ -73,7 +74,7 @@ def packets(node: Node) -> Finding:
     return Finding("packets", OK, "small and large messages arrive")
 
 
-def version(node: Node) -> Finding:
+def version(node: InspectedNode) -> Finding:
     """Check the server's product and version."""
     try:
         info = node.info()
@@ -81,9 +82,9 @@ def version(node: Node) -> Finding:
         number = str(info["valkey_version" if name == "valkey" else "redis_version"])
         if "used_memory" not in info:
             # fakeredis reports no memory in INFO, and gives its real name only in HELLO.
-            with contextlib.suppress(UnseenError):
+            with contextlib.suppress(NotReportedError):
                 name = node.hello()["server"]
-    except UnseenError:
+    except NotReportedError:
         # A user that may not run INFO may still run HELLO.
         hello = node.hello()
         name, number = hello["server"], hello["version"]
@@ -101,15 +102,16 @@ def version(node: Node) -> Finding:
     return Finding("version", OK, seen)
 
 
-def clients(node: Node) -> Finding:
+def clients(node: InspectedNode) -> Finding:
     """Check that `maxclients` is enough for the run."""
-    info, needed = node.info(), node.visit.connections
+    info = node.info()
+    needed = node.visit.connections
     limit = int(info["maxclients"] if "maxclients" in info else node.config("maxclients"))
     others = 0
     if limit < int(info["connected_clients"]) + needed and not node.visit.is_secured:
         # Some of this run's workers may already be connected, and a brand-new connection has no name yet. A user that
         # may not run CLIENT sees no other clients.
-        with contextlib.suppress(UnseenError):
+        with contextlib.suppress(NotReportedError):
             ours = client_name(node.visit.run, 0).removesuffix("0")
             there = node.ask("CLIENT LIST")
             others = sum(int(one["age"]) > 0 and not one["name"].startswith(ours) for one in there)
@@ -125,7 +127,7 @@ def clients(node: Node) -> Finding:
     return Finding("clients", OK, seen)
 
 
-def access(node: Node) -> Finding:
+def access(node: InspectedNode) -> Finding:
     """Check which dangerous commands the ACL user may run."""
     who = printable(f"user {node.user}")
     dangerous = {
@@ -144,13 +146,13 @@ def access(node: Node) -> Finding:
     return Finding("access", OK, f"{who}; CONFIG, EVAL and ACL are denied to it")
 
 
-def reading(node: Node) -> Finding:
+def reading(node: InspectedNode) -> Finding:
     """Check the permissions that a worker needs on another host's node."""
     node.refused = _refused_reads(node)
     return _rights(node)
 
 
-def writing(node: Node) -> Finding:
+def writing(node: InspectedNode) -> Finding:
     """Check the permissions that a worker needs on its own node. The test writes are one transaction."""
     string, stream, table = node.probes.values()
     keep_s = str(PROBE_S)
@@ -178,7 +180,7 @@ def writing(node: Node) -> Finding:
     return _rights(node)
 
 
-def _refused_reads(node: Node) -> dict[str, str]:
+def _refused_reads(node: InspectedNode) -> dict[str, str]:
     string, stream, table = node.probes.values()
     return node.refusals(
         [
@@ -192,7 +194,7 @@ def _refused_reads(node: Node) -> dict[str, str]:
     )
 
 
-def _rights(node: Node) -> Finding:
+def _rights(node: InspectedNode) -> Finding:
     """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
     may_not = []
@@ -200,14 +202,17 @@ def _rights(node: Node) -> Finding:
         if "no permission" in why.lower() or "NOPERM" in why:
             may_not.append(name)
             continue
-        known = complaint_of(why)
+        known = known_cause(why)
         seen = printable(f"{name} fails: {why}" + (f": {known.seen}" if known else ""))
         return Finding("writing", FAIL, seen, known.fix if known else "check the server's log")
     if not may_not:
         return Finding("writing", OK, f"has all permissions that a worker needs under {prefix}")
-    wanted, rights, seen = may_not, "%RW", f"may not {', '.join(may_not)} under {prefix}"
+    wanted = may_not
+    rights = "%RW"
+    seen = f"may not {', '.join(may_not)} under {prefix}"
     if not node.visit.is_own:
-        wanted, rights = [name for name in may_not if name in READING], "%R"
+        wanted = [name for name in may_not if name in READING]
+        rights = "%R"
         seen = f"may not even read ({', '.join(wanted)}) under {prefix}"
     if not wanted:
         return Finding(
@@ -217,7 +222,7 @@ def _rights(node: Node) -> Finding:
     return Finding("writing", FAIL, seen, printable(f"redis-cli ACL SETUSER {node.user} '{rights}~{prefix}*' {named}"))
 
 
-def _set(node: Node, name: str, value: object) -> str:
+def _set(node: InspectedNode, name: str, value: object) -> str:
     """Return the fix that changes a server setting. This queries the server, so call it only when needed."""
     if node.may_configure:
         return f"redis-cli CONFIG SET {name} {value}"
@@ -227,9 +232,10 @@ def _set(node: Node, name: str, value: object) -> str:
 # --- memory and disk ------------------------------------------------------------------------------
 
 
-def maxmemory(node: Node) -> Finding:
+def maxmemory(node: InspectedNode) -> Finding:
     """Check that there is enough memory for the run, in addition to other keys."""
-    info, needed_bytes = node.info(), node.visit.needed_bytes
+    info = node.info()
+    needed_bytes = node.visit.needed_bytes
     limit_bytes, used_bytes = int(info["maxmemory"]), int(info["used_memory"])
     system_bytes = int(info.get("total_system_memory", 0))
     if node.own_bytes is None and node.visit.is_secured:
@@ -237,7 +243,7 @@ def maxmemory(node: Node) -> Finding:
         node.own_bytes = used_bytes
     if node.own_bytes is None and 0 < limit_bytes < needed_bytes + used_bytes:
         # Scanning the keys is slow, so it is done only when the result matters.
-        with contextlib.suppress(UnseenError):
+        with contextlib.suppress(NotReportedError):
             left_over(node)
     others_bytes = max(0, used_bytes - (node.own_bytes or 0))
     wanted_bytes = int(MARGIN * needed_bytes) + max(others_bytes, EMPTY_BYTES)
@@ -256,17 +262,18 @@ def maxmemory(node: Node) -> Finding:
     return Finding("maxmemory", OK, f"{mib(limit_bytes)}; {need}")
 
 
-def policy(node: Node) -> Finding:
+def policy(node: InspectedNode) -> Finding:
     """Check that the eviction policy is `noeviction`: every other policy can delete the run's keys."""
     info = node.info()
-    name, has_limit = str(info["maxmemory_policy"]), int(info["maxmemory"]) > 0
+    name = str(info["maxmemory_policy"])
+    has_limit = int(info["maxmemory"]) > 0
     if name == "noeviction":
         return Finding("policy", OK, "noeviction")
     fix = ("set it to noeviction: " if node.may_configure else "") + _set(node, "maxmemory-policy", "noeviction")
     return Finding("policy", FAIL if has_limit else WARN, printable(f"maxmemory-policy is {name}"), fix)
 
 
-def output_buffer(node: Node) -> Finding:
+def output_buffer(node: InspectedNode) -> Finding:
     """Check the limit on a client's unread replies."""
     setting = node.config("client-output-buffer-limit")
     # The largest reply: one entry from each worker on the node, or a chunk of a state.
@@ -288,11 +295,11 @@ def output_buffer(node: Node) -> Finding:
     return Finding("output buffer", OK, f"normal clients: {mib(hard)}, or {mib(soft)} for {seconds} s")
 
 
-def persistence(node: Node) -> Finding:
+def persistence(node: InspectedNode) -> Finding:
     """Report what a crash of the server loses, and whether a full disk stops it."""
     config = {}
     for name in ("save", "appendfsync", "stop-writes-on-bgsave-error"):
-        with contextlib.suppress(UnseenError):
+        with contextlib.suppress(NotReportedError):
             config[name] = node.config(name)
     info = node.info()
     if info.get("aof_enabled"):
@@ -321,7 +328,7 @@ def persistence(node: Node) -> Finding:
 # --- clock and latency ----------------------------------------------------------------------------
 
 
-def clock(node: Node) -> Finding:
+def clock(node: InspectedNode) -> Finding:
     """Measure the offset of the node's clock from this host's."""
     samples = []
     for _ in range(TIMES):
@@ -338,7 +345,7 @@ def clock(node: Node) -> Finding:
     return Finding("clock", WARN, seen, fix)
 
 
-def round_trip(node: Node) -> Finding:
+def round_trip(node: InspectedNode) -> Finding:
     """Measure the round-trip time with PINGs."""
     times_s: list[float] = []
     while len(times_s) < PINGS and sum(times_s) < MOST_PINGS_S:

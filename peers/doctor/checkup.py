@@ -33,12 +33,12 @@ from peers.doctor.checks import (
 )
 from peers.doctor.findings import FAIL, OK, WARN, Finding
 from peers.doctor.goodput import goodput
-from peers.doctor.node import Node, Visit
+from peers.doctor.node import InspectedNode, Visit
 from peers.doctor.traces import left_over, run
-from peers.errors import SetupError, UnreachableError, UnseenError
+from peers.errors import NotReportedError, SetupError, UnreachableError
 from peers.wording import fix_for
 
-Check = Callable[[Node], Finding | list[Finding]]
+Check = Callable[[InspectedNode], Finding | list[Finding]]
 
 # In report order. Later checks use results of earlier ones.
 CHECKS: tuple[Check, ...] = (
@@ -72,7 +72,7 @@ def admit(client: redis.Redis, visit: Visit) -> None:
     Raises:
         UnreachableError: the first check that failed, with its fix.
     """
-    node = Node(client, visit)
+    node = InspectedNode(client, visit)
     for check in OF_OUR_NODE if visit.is_own else OF_A_PEER:
         # A worker's ACL user may not query this setting; the generated redis.conf sets it.
         if check is output_buffer and visit.is_secured:
@@ -94,7 +94,7 @@ def look(visit: Visit) -> list[Finding]:
     try:
         if visit.is_own and url.near != url.far:
             findings.append(_near(url.near, visit.access))
-        node = Node(client, visit)
+        node = InspectedNode(client, visit)
         for check in CHECKS:
             findings += _findings_of(check, node)
         return findings
@@ -121,11 +121,11 @@ def unreachable(check: str, error: SetupError, address: str) -> Finding:
     )
 
 
-def _findings_of(check: Check, node: Node) -> list[Finding]:
+def _findings_of(check: Check, node: InspectedNode) -> list[Finding]:
     name = check.__name__.replace("_", " ")
     try:
         answer = check(node)
-    except UnseenError as error:
+    except NotReportedError as error:
         return [Finding(name, WARN, printable(f"cannot be checked ({error})"))]
     except (KeyError, ValueError, TypeError, IndexError, AttributeError):
         return [Finding(name, WARN, "cannot be checked (not a valid Redis reply)")]

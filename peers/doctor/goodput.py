@@ -14,8 +14,8 @@ from peers.codecs.base import CHUNK_BYTES
 from peers.codecs.packed import pack, unpack
 from peers.codecs.quantised import Int8
 from peers.doctor.findings import OK, WARN, Finding
-from peers.doctor.node import PROBE_S, Node
-from peers.errors import UnseenError
+from peers.doctor.node import PROBE_S, InspectedNode
+from peers.errors import NotReportedError
 from peers.wording import term
 
 # The limits per direction: enough bytes to measure a fast link, and a time limit for a slow one.
@@ -27,9 +27,10 @@ QUICK_S, MOST_ENTRIES = 0.2, 8
 SLOW_S = 0.25
 
 
-def goodput(node: Node) -> Finding:
+def goodput(node: InspectedNode) -> Finding:
     """Measure the throughput, and estimate the transfer time of one step's data."""
-    stream, step_bytes = node.probes["stream"], node.visit.step_bytes
+    stream = node.probes["stream"]
+    step_bytes = node.visit.step_bytes
     refusals = [node.refused[name] for name in ("XADD", "EXPIRE", "XRANGE") if name in node.refused]
     why_not = refusals[0] if refusals else _no_room(node)
     write_bytes_s = None
@@ -69,16 +70,16 @@ def _speed(bytes_s: float) -> str:
     return f"{bytes_s / 1e6:.3g} MB/s" if bytes_s < 1e9 else f"{bytes_s / 1e9:.3g} GB/s"
 
 
-def _no_room(node: Node) -> str:
+def _no_room(node: InspectedNode) -> str:
     """Return why the test must not write (it could fill a node that is in use), or "" if there is room."""
     try:
         limit_bytes, used_bytes = int(node.info()["maxmemory"]), int(node.info()["used_memory"])
-    except (UnseenError, KeyError, ValueError):
+    except (NotReportedError, KeyError, ValueError):
         return ""
     return "it is almost full" if limit_bytes and limit_bytes - used_bytes < 4 * TRANSFER_BYTES else ""
 
 
-def write_rate(node: Node, key: str) -> float | None:
+def write_rate(node: InspectedNode, key: str) -> float | None:
     """Measure the write rate in bytes per second, on a new stream that expires."""
     payload = os.urandom(CHUNK_BYTES)
 
@@ -101,7 +102,7 @@ def write_rate(node: Node, key: str) -> float | None:
     return _rate(append)
 
 
-def read_rate(node: Node, keys: list[str]) -> float | None:
+def read_rate(node: InspectedNode, keys: list[str]) -> float | None:
     """Measure the read rate of these streams in bytes per second; None if they are empty."""
     wanted = [1]
 
@@ -136,7 +137,9 @@ def packing_pays_below(values: int = 255 * 1024) -> float:
 
 def _rate(move: Callable[[int], int]) -> float | None:
     """Call `move(entries)` until a limit is reached, and return bytes per second; None if it moves nothing."""
-    total, count, began = 0, 1, time.perf_counter()
+    total = 0
+    count = 1
+    began = time.perf_counter()
     while True:
         before = time.perf_counter()
         moved = move(count)

@@ -15,7 +15,7 @@ from peers.bus.redis.complaints import READING_CONNECTIONS, WRITING_CONNECTIONS,
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.resp import ReplyError, command
 from peers.bus.redis.tls import Access
-from peers.errors import UnseenError
+from peers.errors import NotReportedError
 from peers.types import Lease
 
 PROBE_S = 60
@@ -72,7 +72,7 @@ class Visit:
         return self.access.is_used_for(self.url)
 
 
-class Node:
+class InspectedNode:
     """Queries one server, and caches the results that later checks need.
 
     Args:
@@ -90,7 +90,8 @@ class Node:
     """
 
     def __init__(self, client: redis.Redis, visit: Visit):
-        self._client, self.visit = client, visit
+        self._client = client
+        self.visit = visit
         self.gone = ""
         self._answers: dict[tuple[str, ...], Any] = {}
         self.keys = Keys(visit.run)
@@ -103,7 +104,7 @@ class Node:
     def check(self) -> None:
         """Raise UnseenError if the server has stopped answering."""
         if self.gone:
-            raise UnseenError(self.gone)
+            raise NotReportedError(self.gone)
 
     def use(self, question: Callable[[redis.Redis], Answer]) -> Answer:
         """Call `question` with the client, and convert its errors to UnseenError."""
@@ -112,9 +113,9 @@ class Node:
             return question(self._client)
         except (OSError, redis.ConnectionError, redis.TimeoutError) as error:
             self.gone = f"it stopped answering: {quote(error)}"
-            raise UnseenError(self.gone) from None
+            raise NotReportedError(self.gone) from None
         except redis.RedisError as error:
-            raise UnseenError(quote(error)) from None
+            raise NotReportedError(quote(error)) from None
 
     def ask(self, *words: str) -> Any:
         """Run a command and return redis-py's result. Raises UnseenError."""
@@ -125,7 +126,7 @@ class Node:
         try:
             self.ask(*words)
             return True
-        except UnseenError:
+        except NotReportedError:
             return False
 
     def refusals(self, commands: Sequence[tuple[str, ...]]) -> dict[str, str]:
@@ -182,7 +183,7 @@ class Node:
         """The name of the ACL user."""
         try:
             return text(self.ask("ACL WHOAMI"))
-        except UnseenError:
+        except NotReportedError:
             # If ACL is denied, use the user name from the URL.
             return str(self.login.get("username") or "default")
 

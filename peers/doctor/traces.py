@@ -7,17 +7,17 @@ from collections.abc import Iterator
 
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.complaints import printable
-from peers.bus.redis.sightings import MORE_WORKERS
+from peers.bus.redis.misplaced import MORE_WORKERS
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
-from peers.doctor.node import Node, text
-from peers.errors import UnseenError
+from peers.doctor.node import InspectedNode, text
+from peers.errors import NotReportedError
 from peers.types import Lease
 from peers.wording import term
 
 SCAN_S = 2.0
 
 
-def run(node: Node) -> list[Finding]:
+def run(node: InspectedNode) -> list[Finding]:
     """Report whether a run of this name is active, with one finding for each live or dead worker's lease."""
     visit = node.visit
     # Also search higher worker numbers, which belong to a run with more workers.
@@ -48,7 +48,7 @@ def run(node: Node) -> list[Finding]:
     return misplaced + expected
 
 
-def _holder(node: Node, lease: Lease) -> Finding:
+def _holder(node: InspectedNode, lease: Lease) -> Finding:
     """Build the finding for one lease on this node."""
     visit = node.visit
     left_s = node.ask("PTTL", node.keys.lease(lease.worker)) / 1000
@@ -65,7 +65,7 @@ def _who(lease: Lease) -> str:
     return f"worker {lease.worker} on {lease.host.split('/', 1)[0]}, process {lease.pid}"
 
 
-def left_over(node: Node) -> Finding:
+def left_over(node: InspectedNode) -> Finding:
     """Report keys under this run's name that belong to no live worker."""
     live = [f"degan:{node.visit.run}:{lease.worker}:{lease.incarnation}:" for lease in node.leases]
     leases = [node.keys.lease(lease.worker) for lease in node.leases]
@@ -77,7 +77,7 @@ def left_over(node: Node) -> Finding:
         if shows_sizes:
             try:
                 size_bytes = int(node.ask("MEMORY USAGE", key) or 0)
-            except UnseenError:
+            except NotReportedError:
                 shows_sizes = False
         own_bytes += size_bytes
         if key in leases or key.startswith(tuple(live)):
@@ -96,9 +96,10 @@ def left_over(node: Node) -> Finding:
     return Finding("left over", WARN, f"{seen}; {len(forever)} of them never expire", fix)
 
 
-def _keys(node: Node) -> Iterator[str]:
+def _keys(node: InspectedNode) -> Iterator[str]:
     """Yield the run's keys without duplicates, for at most two seconds. Raises UnseenError."""
-    cursor, deadline = 0, time.monotonic() + SCAN_S
+    cursor = 0
+    deadline = time.monotonic() + SCAN_S
     seen: set[str] = set()
     while time.monotonic() < deadline:
         cursor, keys = node.ask("SCAN", str(cursor), "MATCH", node.keys.everything(), "COUNT", "1000")

@@ -89,7 +89,8 @@ class AutoParts:
         self._queued_s += queued_s if self._steps > 1 else 0.0
         # The median ignores the occasional evaluation between two steps.
         share = self._busy_s / len(self._took_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
-        fewer, is_crowded = max(1, schedule.parts // 2), self._queued_s > CROWDED * sum(self._computed_s)
+        fewer = max(1, schedule.parts // 2)
+        is_crowded = self._queued_s > CROWDED * sum(self._computed_s)
         if share > 1:
             self._proposal = _smallest(schedule.parts * share)
         elif self._is_slower():
@@ -136,7 +137,10 @@ class AutoParts:
             rest = 2 * self._resting.get(schedule.parts, (0, REST_STEPS // 2))[1]
             self._resting[schedule.parts] = (self._steps + rest, rest)
         self._took_before_s = statistics.median(self._took_s) if parts < schedule.parts and self._took_s else None
-        self._computed_s, self._took_s, self._busy_s, self._queued_s = [], [], 0.0, 0.0
+        self._computed_s = []
+        self._took_s = []
+        self._busy_s = 0.0
+        self._queued_s = 0.0
         return schedule if parts == schedule.parts else schedule.changed(parts, step)
 
     def _is_due(self, schedule: Schedule, steps: int) -> bool:

@@ -35,7 +35,10 @@ class Bound:
     """
 
     def __init__(self, roster: Roster, slack: int | None, lead: int | None = None, min_peers: int = 0):
-        self._roster, self.slack, self._lead, self._min_peers = roster, slack, lead, min_peers
+        self._roster = roster
+        self.slack = slack
+        self._lead = lead
+        self._min_peers = min_peers
         self.is_replaying = False
         # Whether this incarnation has caught up far enough for the others to wait for it.
         self._is_caught_up = False

@@ -31,12 +31,12 @@ from peers.exchange.auto import AutoParts, queued_s
 from peers.exchange.bound import Bound
 from peers.exchange.gradients import GradientRule
 from peers.exchange.inbox import Inbox
-from peers.exchange.joining import Standing, with_rule, without_rule
+from peers.exchange.joining import HelperProgress, with_rule, without_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.remote import Remote, Vector
-from peers.exchange.rule import ExchangeRule, Leaving, Owner
+from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.session.meet import Start
 from peers.session.roster import Roster
 from peers.session.session import Session
@@ -72,7 +72,10 @@ class Exchange:
     def __init__(
         self, bus: Bus, layout: ExchangeLayout, initial: np.ndarray, options: Options, log: Callable[[str], None]
     ):
-        self._bus, self._layout, self._options, self._log = bus, layout, options, log
+        self._bus = bus
+        self._layout = layout
+        self._options = options
+        self._log = log
         peers = [peer for group in bus.servers for peer in group]
         self.roster = Roster(peers, options, log)
         self.bound = Bound(self.roster, options.slack, furthest_lead(options, layout), options.min_peers)
@@ -124,7 +127,8 @@ class Exchange:
         self._rule.begin(round)
         if self._own_in_flight is not None:
             self._rule.load_in_flight(*self._own_in_flight)
-            self._completed, self._own_in_flight = round, None
+            self._completed = round
+            self._own_in_flight = None
         self._session.hello(round, is_joining, start.kind == "replay")
         if is_joining:
             self._join(start, sizes or {}, load)
@@ -144,7 +148,8 @@ class Exchange:
     def _join(self, start: Start, sizes: dict[str, int], load: Load | None) -> None:
         """Request the helper's state, and adopt its weights, round and cursors."""
         assert start.helper is not None and load is not None, "a join needs a helper and a load function"
-        helper, incarnation = start.helper, start.incarnations[start.helper]
+        helper = start.helper
+        incarnation = start.incarnations[start.helper]
         self._log(f"the others are training; asking worker {helper} for its state")
         layout = layout_of(self._layout.fingerprint, with_rule(sizes, self._rule.shared_sizes()))
         self._session.send(helper, "want", 0, {})
@@ -152,7 +157,7 @@ class Exchange:
             self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
         )
         try:
-            found = Standing.from_plain(facts, helper, incarnation, self._bus.worker)
+            found = HelperProgress.from_plain(facts, helper, incarnation, self._bus.worker)
             self._round, self._taken = found.round, found.cursors
             if found.stop_at is not None:
                 self.roster.stop(found.stop_at)
@@ -177,14 +182,17 @@ class Exchange:
             shared, small = self._rule.shared()
             members = self.roster.members()
             cursors = {p: cursor for p, cursor in self._taken.items() if p in members and p != peer}
-            applied, vectors = self._rule.applied(self._round), with_rule(own, shared)
-            standing = Standing(self._round, applied, values, small, self.roster.stop_at, cursors, self._parts_plain())
+            applied = self._rule.applied(self._round)
+            vectors = with_rule(own, shared)
+            standing = HelperProgress(
+                self._round, applied, values, small, self.roster.stop_at, cursors, self._parts_plain()
+            )
             # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
             self._session.submit(partial(self._give, incarnation, vectors, standing))
 
-    def _give(self, joiner: str, vectors: Vectors, standing: Standing) -> None:
+    def _give(self, joiner: str, vectors: Vectors, standing: HelperProgress) -> None:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
         layout = layout_of(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
         sequence = self._sequences.get(standing.applied + 1, self._bus.sequence)
@@ -202,7 +210,8 @@ class Exchange:
                 reach this round, and applies all parts at once. This changes the result; see `complete` for a
                 checkpoint that does not.
         """
-        began, waited_s = time.monotonic(), self.roster.wait_s
+        began = time.monotonic()
+        waited_s = self.roster.wait_s
         self._computed_s += began - self._left_at
         self._round += 1
         round = self._round
@@ -223,7 +232,7 @@ class Exchange:
         self._lent = leaving.round if leaving.owner is Owner.CALLER else 0
         self._session.submit(lambda: self._publish(leaving, extras))
 
-    def _publish(self, leaving: Leaving, extras: dict[str, float]) -> None:
+    def _publish(self, leaving: OutgoingPart, extras: dict[str, float]) -> None:
         """Encode and publish a round, and return its array to its owner. Runs on the sender thread."""
         entries = self._rule.encode(leaving, extras)
         self.roster.touch()
@@ -298,7 +307,9 @@ class Exchange:
         """
         if not values.size:
             return values
-        own, round, slack = values.copy(), self._round, self._options.slack
+        own = values.copy()
+        round = self._round
+        slack = self._options.slack
         self._session.publish("state", round, own)
 
         def missing() -> list[int]:
@@ -397,7 +408,8 @@ class Exchange:
         parts and each peer's lag are current values.
         """
         staleness, self._staleness = self._staleness, []
-        found, members = self._session.stats(self._rule.screen), self.roster.members()
+        found = self._session.stats(self._rule.screen)
+        members = self.roster.members()
         return found | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),

@@ -29,7 +29,7 @@ import numpy as np
 from peers.codecs.feedback import ErrorFeedback
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.remote import Remote, Vector
-from peers.exchange.rule import Leaving, Outgoing, Owner, State
+from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.exchange.window import GradientWindow
 from peers.types import Buffer, Received, Slice
 from peers.vectors.buffers import BufferPool
@@ -74,10 +74,13 @@ class GradientRule:
         self.counts: Counter[str] = self.screen.counts
         self._reduce = reduce
         self._measures_own = self.screen.is_gating and not is_published
-        self._worker, self._layout = worker, layout
-        self._lag, self._is_mean, self._is_published = lag, is_mean, is_published
+        self._worker = worker
+        self._layout = layout
+        self._lag = lag
+        self._is_mean = is_mean
+        self._is_published = is_published
         # This worker's own parts. With `own: immediate` only their norms are needed.
-        self._outgoing = Outgoing()
+        self._outgoing = PublishedRounds()
         self._lossy = ErrorFeedback(layout.codec, size)
         self._has_applied = False
         self._buffers = buffers or BufferPool()
@@ -91,19 +94,20 @@ class GradientRule:
         self._newest = self._applied = round
         self._outgoing.begin(round)
 
-    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
         owner = Owner.RULE if self._is_published and self._layout.codec.is_exact else Owner.POOL
         if not isinstance(values, np.ndarray) or self._window.is_remote:
-            fetch, leaving = self._window.pass_through_remote(part, values), self._buffers.take(part.size)
-            return Leaving(round, part, leaving, {}, owner=owner, complete=lambda: np.copyto(leaving, fetch()))
+            fetch = self._window.pass_through_remote(part, values)
+            leaving = self._buffers.take(part.size)
+            return OutgoingPart(round, part, leaving, {}, owner=owner, complete=lambda: np.copyto(leaving, fetch()))
         is_lent = self._lag == 0 and part.size == values.size and not self._window.is_dirty
         if is_lent:
             # The whole vector is published before any received part is added, so no copy is needed.
-            return Leaving(round, part, values, {}, owner=Owner.CALLER)
-        return Leaving(round, part, self._window.pass_through(part, values), {}, owner=owner)
+            return OutgoingPart(round, part, values, {}, owner=Owner.CALLER)
+        return OutgoingPart(round, part, self._window.pass_through(part, values), {}, owner=owner)
 
-    def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
+    def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, including the residual from earlier rounds."""
         leaving.complete()
         codec, extras = self._layout.codec, leaving.extras | extras
@@ -122,12 +126,14 @@ class GradientRule:
             self._keep(leaving, read, norm(read))
         return self._measured(leaving, entries) if self._measures_own else entries
 
-    def _measured(self, leaving: Leaving, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tuple[bytes, Buffer]]:
+    def _measured(
+        self, leaving: OutgoingPart, entries: Iterable[tuple[bytes, Buffer]]
+    ) -> Iterator[tuple[bytes, Buffer]]:
         """Yield the entries, and then record the part's norm."""
         yield from entries
         self._keep(leaving, leaving.values[:0], norm(leaving.values))
 
-    def _keep(self, leaving: Leaving, read: np.ndarray, its_norm: float) -> None:
+    def _keep(self, leaving: OutgoingPart, read: np.ndarray, its_norm: float) -> None:
         own = Received("part", self._worker, "", leaving.round, leaving.part, read, norm=its_norm)
         self._outgoing.add(own)
 

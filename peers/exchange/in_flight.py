@@ -17,7 +17,8 @@ from peers.types import Received, Slice
 
 def to_state(name: str, parts: Iterable[Received]) -> tuple[dict[str, np.ndarray], list[dict[str, Any]]]:
     """Return copies of the parts' arrays, keyed with the prefix `name`, and their other fields as plain values."""
-    arrays, fields = {}, []
+    arrays = {}
+    fields = []
     for number, part in enumerate(parts):
         arrays[f"{name}.{number}"] = part.values.copy()
         fields.append(

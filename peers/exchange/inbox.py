@@ -33,7 +33,9 @@ class Inbox(Mailbox):
         refused: Callable[[int, str], None] = lambda sender, incarnation: None,
     ):
         super().__init__(roster, refused)
-        self._worker, self._bound, self._proposals = worker, bound, proposals
+        self._worker = worker
+        self._bound = bound
+        self._proposals = proposals
         # By peer: the incarnation that has requested this worker's state.
         self._requests: dict[int, str] = {}
         # By peer: its latest sequence number at the time of this worker's restart.

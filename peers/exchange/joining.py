@@ -19,7 +19,7 @@ RULE_PREFIX = "rule."
 
 
 @dataclass(frozen=True)
-class Standing:
+class HelperProgress:
     """A helper's progress at the moment when it copies its state.
 
     Attributes:
@@ -53,7 +53,7 @@ class Standing:
         }
 
     @classmethod
-    def from_plain(cls, plain: dict[str, Any], helper: int, incarnation: str, me: int) -> Standing:
+    def from_plain(cls, plain: dict[str, Any], helper: int, incarnation: str, me: int) -> HelperProgress:
         """Deserialise the progress of a helper's incarnation, as seen by the joining worker `me`.
 
         Raises:

@@ -29,7 +29,7 @@ from peers.wire.layout import LEAST_PAYLOAD_BYTES, payloads_of
 EXCHANGE_MAPS = SESSION_MAPS | {"want", "admit", "stop"}
 
 
-class Outbox(NamedTuple):
+class OutboxSize(NamedTuple):
     """How many entries an outbox retains.
 
     Attributes:
@@ -101,7 +101,7 @@ class ExchangeLayout:
         parts = payloads_of(self.largest.size, self.codec)
         return max(LEAST_PAYLOAD_BYTES, *parts, *payloads_of(self.state_size, CODECS["raw"]))
 
-    def outbox(self, options: Options) -> Outbox:
+    def outbox(self, options: Options) -> OutboxSize:
         """The size of an outbox with these options."""
         least = options.keep_rounds if options.least_rounds is None else options.least_rounds
 
@@ -112,4 +112,4 @@ class ExchangeLayout:
             # With `parts: auto`, the final flush may add one small entry for each part.
             return rounds * self.entries_per_round() + max(self.parts, default=0) + states(rounds) + 16
 
-        return Outbox(entries(options.keep_rounds), states(options.keep_rounds), entries(least))
+        return OutboxSize(entries(options.keep_rounds), states(options.keep_rounds), entries(least))

@@ -49,7 +49,7 @@ from peers.codecs.register import CODECS
 from peers.exchange import remote
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.remote import Remote, Vector
-from peers.exchange.rule import Leaving, Outgoing, Owner, State
+from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.types import Buffer, Received, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
@@ -91,16 +91,19 @@ class ParameterRule:
         self._buffers = buffers or BufferPool()
         self.screen = screen or Screen(worker)
         self.counts: Counter[str] = self.screen.counts
-        self._reduce, self._measures_norms = reduce, measures_norms
+        self._reduce = reduce
+        self._measures_norms = measures_norms
         # An exact codec sends the array itself, and without a bound the rule modifies it while it is being sent.
         self._owner = Owner.RULE if layout.codec.is_exact and lag is not None else Owner.POOL
-        self._worker, self._layout, self._lag = worker, layout, lag
+        self._worker = worker
+        self._layout = layout
+        self._lag = lag
         self._schedule = layout.schedule
         # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
         is_wanted = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
         self._agreed = initial.astype(np.float32, copy=True) if is_wanted else None
         self._reference = None if layout.codec.is_exact else self._agreed
-        self._outgoing = Outgoing(backlog if lag is None else None)
+        self._outgoing = PublishedRounds(backlog if lag is None else None)
         self._newest = self._applied = 0
         # For each in-flight round: the corrections made to its slice since publishing, to the weights and the
         # reference.
@@ -119,29 +122,31 @@ class ParameterRule:
         self._newest = self._applied = round
         self._outgoing.begin(round)
 
-    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
         if self._lag is not None:
             self._away[round] = part
-        is_whole, reference = self._is_flushing, None
+        is_whole = self._is_flushing
+        reference = None
         if self._reference is not None:
             is_whole |= any(_overlap(part, broken) for broken in self._broken)
             self._broken = {broken for broken in self._broken if not _overlap(part, broken)}
             reference = None if is_whole else self._reference[part.start : part.stop]
-        leaving, extras = self._buffers.take(part.size), dict[str, float]()
+        leaving = self._buffers.take(part.size)
+        extras = dict[str, float]()
         if isinstance(values, np.ndarray):
             _fill(leaving, extras, values[part.start : part.stop], reference)
-            return Leaving(round, part, leaving, extras, is_whole, self._owner)
+            return OutgoingPart(round, part, leaving, extras, is_whole, self._owner)
 
         fetch = values.read(part)
         if reference is not None:
             # Copy the reference now: it belongs to the main thread, so the sender thread must not read it.
             leaving[:], reference = reference, leaving
-        return Leaving(
+        return OutgoingPart(
             round, part, leaving, extras, is_whole, self._owner, lambda: _fill(leaving, extras, fetch(), reference)
         )
 
-    def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
+    def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode a part, and keep a copy of it as the others decode it."""
         leaving.complete()
         codec = CODECS["raw"] if leaving.is_whole else self._layout.codec
@@ -162,7 +167,8 @@ class ParameterRule:
             entries = made = list(entries)
             read = read_back(made, codec, leaving.part.size)
         own = Received("part", self._worker, "", leaving.round, leaving.part, read, extras=leaving.extras)
-        own.is_whole, own.norm = leaving.is_whole, norm(read)
+        own.is_whole = leaving.is_whole
+        own.norm = norm(read)
         self._outgoing.add(own)
         return entries
 
@@ -353,7 +359,8 @@ class ParameterRule:
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         self._outgoing.load_state(arrays, values)
-        self._applied, self._origin = values["applied"], tuple(values["origin"] or ()) or None
+        self._applied = values["applied"]
+        self._origin = tuple(values["origin"] or ()) or None
         self._away = {round: Slice(start, stop) for round, start, stop in values["away"]}
         self._made_whole = {Slice(start, stop): round for round, start, stop in values["made_whole"]}
         for round in values["shifted"]:

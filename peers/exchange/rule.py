@@ -38,7 +38,7 @@ class Owner(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Leaving:
+class OutgoingPart:
     """The part that a round sends: a slice and its values, float32 (part.size,).
 
     Attributes:
@@ -56,7 +56,7 @@ class Leaving:
     complete: Callable[[], object] = lambda: None
 
 
-class Outgoing:
+class PublishedRounds:
     """This worker's encoded but not yet applied rounds, as the others decode them.
 
     Thread-safe: the sender thread adds, the main thread takes.
@@ -120,10 +120,10 @@ class ExchangeRule(Protocol):
     def begin(self, round: int) -> None:
         """Start or resume training after this round."""
 
-    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> Leaving:
+    def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         """Copy out the values that a round sends; `values` is float32 (size,)."""
 
-    def encode(self, leaving: Leaving, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
+    def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
         """Encode an outgoing part. Called on the sender thread, in round order.
 
         Args:

@@ -81,5 +81,6 @@ class GradientWindow:
         return self._values.copy() if self._remote is None else self._remote.read(Slice(0, self._remote.size))()
 
     def load_state(self, values: np.ndarray) -> None:
-        self._values[:], self._remote = values, None
+        self._values[:] = values
+        self._remote = None
         self.is_dirty = bool(values.any())

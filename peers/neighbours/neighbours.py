@@ -29,8 +29,8 @@ from peers.bus.door import Bus
 from peers.errors import MessageError
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
-from peers.neighbours.reader import BoardReader
-from peers.neighbours.sides import Sides
+from peers.neighbours.reader import NeighbourReader
+from peers.neighbours.sides import Reachability
 from peers.neighbours.states import State, States
 from peers.neighbours.weighing import Taken, Weighing
 from peers.session.lease import LeaseKeeper, heartbeat_s
@@ -50,7 +50,7 @@ LOOK_S = 1.0
 
 
 @dataclass
-class Given:
+class NeighbourTotals:
     """Totals over the states used from one neighbour: their count, bytes and staleness in rounds."""
 
     states: int = 0
@@ -89,8 +89,13 @@ class Neighbours:
         lease: LeaseKeeper,
         log: Callable[[str], None],
     ):
-        self._bus, self._layout, self._graph, self._options = bus, layout, graph, options
-        self._lease, self._log, self._me = lease, log, bus.worker
+        self._bus = bus
+        self._layout = layout
+        self._graph = graph
+        self._options = options
+        self._lease = lease
+        self._log = log
+        self._me = bus.worker
         self._screen = Screen(bus.worker, options.norm_gate, options.offences, is_alike=False, log=log)
         lead = (1 + (options.slack or 0)) * max(1, graph.diameter) if options.lead is None else options.lead
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
@@ -102,7 +107,7 @@ class Neighbours:
         self._staleness: list[int] = []
         self._absent_weight = 0.0
         self._absences = 0
-        self._given: dict[int, Given] = {}
+        self._given: dict[int, NeighbourTotals] = {}
         self._distance: float | None = None
         self._weighing = Weighing(bus.worker, graph, self._screen, options.rounds_a_step, self._buffers)
         self.mix = self._weighing.mix
@@ -147,9 +152,9 @@ class Neighbours:
                 self.roster.admit(peer, round, incarnation, clock=-1)
         acquaintances = self._graph.acquaintances(self._me)
         hop_s = heartbeat_s(self._options.lease_s) + LOOK_S
-        sides = Sides(self._me, self._options.lease_s + self._graph.diameter * hop_s)
+        sides = Reachability(self._me, self._options.lease_s + self._graph.diameter * hop_s)
         self._seek(self._round + 1)
-        reader = partial(BoardReader, self.states, self._lease, sides, acquaintances)
+        reader = partial(NeighbourReader, self.states, self._lease, sides, acquaintances)
         self._session.read(start.incarnations, reader)
         return self._round
 
@@ -160,12 +165,14 @@ class Neighbours:
         self._log(f"the others are training; asking worker {helper} for its state")
         # The helper reads the request from this worker's lease.
         self._lease.show(phase="joining", helper=helper)
-        layout, incarnation = layout_of(self._layout.fingerprint, sizes), start.incarnations[helper]
+        layout = layout_of(self._layout.fingerprint, sizes)
+        incarnation = start.incarnations[helper]
         vectors, facts = await_state(
             self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
         )
         try:
-            round, stop_at = int(facts["round"]), facts["stop_at"]
+            round = int(facts["round"])
+            stop_at = facts["stop_at"]
             load(vectors, dict(facts["values"]))
             if stop_at is not None:
                 self.roster.stop(int(stop_at))
@@ -286,7 +293,7 @@ class Neighbours:
         """
         staleness = max(0, self._round - state.round)
         self._staleness.append(staleness)
-        given = self._given.setdefault(peer, Given())
+        given = self._given.setdefault(peer, NeighbourTotals())
         given.states += 1
         given.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
         given.staleness += staleness

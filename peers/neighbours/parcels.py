@@ -58,7 +58,9 @@ class Parcels:
         kept: int,
         touch: Callable[[], None],
     ):
-        self._bus, self._submit, self._touch = bus, submit, touch
+        self._bus = bus
+        self._submit = submit
+        self._touch = touch
         self._layouts = {name: layout_of(fingerprint, of_one, codecs[name]) for name, of_one in sizes.items()}
         self._written = {name: deque[int](maxlen=kept) for name in sizes}
         self._lock = threading.Lock()

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from peers.errors import MessageError
-from peers.neighbours.sides import Sides
+from peers.neighbours.sides import Reachability
 from peers.neighbours.states import States
 from peers.session.lease import LeaseKeeper
 from peers.session.reader import ServerReader
@@ -26,7 +26,7 @@ SHORT_S = 0.02
 LONG_S = 1.0
 
 
-class BoardReader(ServerReader):
+class NeighbourReader(ServerReader):
     """A `peers.session.reader.ServerReader` that reads boards instead of outboxes.
 
     Args:
@@ -39,15 +39,17 @@ class BoardReader(ServerReader):
     """
 
     def __init__(
-        self, states: States, lease: LeaseKeeper, sides: Sides, acquaintances: Collection[int], *arguments: Any
+        self, states: States, lease: LeaseKeeper, sides: Reachability, acquaintances: Collection[int], *arguments: Any
     ):
         super().__init__(*arguments)
-        self._states, self._lease, self._sides = states, lease, sides
+        self._states = states
+        self._lease = lease
+        self._sides = sides
         self._here = self._bus.servers[self._server]
         self._acquaintances = [peer for peer in self._here if peer in acquaintances]
         self._idle_since: float | None = None
         # By neighbour: the round that was reread because it was corrupted in transit.
-        self._doubted_rounds: dict[int, int] = {}
+        self._reread_rounds: dict[int, int] = {}
 
     def stop(self) -> None:
         super().stop()
@@ -85,7 +87,7 @@ class BoardReader(ServerReader):
         if line is not None:
             self._log(line)
 
-    def _read_on(self) -> None:
+    def _drain(self) -> None:
         """Read the last states of a departed peer, before serving the other peers."""
         while self._look(SHORT_S):
             pass
@@ -118,10 +120,10 @@ class BoardReader(ServerReader):
         try:
             found = [received for entry in posted.entries or () if (received := self._decoder.feed(entry))]
         except MessageError as error:
-            if error.is_damage and self._doubted_rounds.get(peer) != posted.round:
+            if error.is_damage and self._reread_rounds.get(peer) != posted.round:
                 # An entry was corrupted in transit, so read the round once more.
                 self._states.count("damaged")
-                self._doubted_rounds[peer] = posted.round
+                self._reread_rounds[peer] = posted.round
                 return
             self._states.refuse(peer, self._roster.peers[peer].incarnation, error)
             self._states.put(peer, posted.round, None)

@@ -1,12 +1,12 @@
 """Sharing strategies: which of a worker's weights it sends in a round.
 
-| sharing   | sends | for the rest, a neighbour uses |
-| --------- | ----- | ------------------------------ |
-| `Full`    | all weights | |
-| `TopK`    | the weights that changed most since they were last sent | its own weights |
-| `Random`  | weights at random positions, derived from the seed, sender and round | its own weights |
-| `Wavelet` | the wavelet coefficients that changed most; their number is drawn per round | its own coefficients |
-| `Choco`   | the largest differences from the neighbours' copy of the worker | that copy |
+| sharing | sends | for the rest, a neighbour uses |
+| ------- | ----- | ------------------------------ |
+| full    | all weights | |
+| topk    | the weights that changed most since they were last sent | its own weights |
+| random  | weights at random positions, derived from the seed, sender and round | its own weights |
+| wavelet | the wavelet coefficients that changed most; their number is drawn per round | its own coefficients |
+| choco   | the largest differences from the neighbours' copy of the worker | that copy |
 
 A strategy returns the vectors to post, and a public vector: this worker's counterpart of the vectors reconstructed from
 the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
@@ -66,7 +66,8 @@ class Full:
     """
 
     def __init__(self, size: int, codec: Codec):
-        self._size, self._codec = size, codec
+        self._size = size
+        self._codec = codec
         self.kinds: dict[str, tuple[int, Codec]] = {MODEL: (size, codec)}
         self._public = np.zeros(0, np.float32)
 
@@ -104,7 +105,7 @@ class Full:
         return mixed
 
 
-class TopK(Full):
+class TopKSharing(Full):
     """Sends the weights that changed most since they were last sent.
 
     Args:
@@ -150,8 +151,8 @@ class TopK(Full):
         return moved
 
 
-class Wavelet(TopK):
-    """JWINS: `TopK` on the wavelet coefficients, with one of several fractions drawn in each round.
+class WaveletSharing(TopKSharing):
+    """JWINS: `TopKSharing` on the wavelet coefficients, with one of several fractions drawn in each round.
 
     Args:
         fractions: the possible fractions of the coefficients to send, in (0, 1].
@@ -163,7 +164,8 @@ class Wavelet(TopK):
         super().__init__(size, codec, fractions[0])
         import pywt
 
-        self._pywt, self._draw = pywt, (seed, worker)
+        self._pywt = pywt
+        self._draw = (seed, worker)
         _, self._places = pywt.coeffs_to_array(self._coefficients(np.zeros(size, np.float32)))
         self._fractions = [(f"{MODEL}{k}", Chosen(fraction, codec)) for k, fraction in enumerate(fractions)]
         coefficients = self._transformed(np.zeros(size, np.float32)).size
@@ -187,7 +189,7 @@ class Wavelet(TopK):
         return self._fractions[np.random.default_rng((*self._draw, round)).integers(len(self._fractions))]
 
 
-class Random(Full):
+class RandomSharing(Full):
     """Sends weights at random positions. The positions are derived from the seed, sender and round, and not sent.
 
     Args:
@@ -198,7 +200,9 @@ class Random(Full):
 
     def __init__(self, size: int, codec: Codec, fraction: float, seed: int, worker: int):
         super().__init__(size, codec)
-        self._seed, self._worker, self._count = seed, worker, max(1, math.ceil(fraction * size))
+        self._seed = seed
+        self._worker = worker
+        self._count = max(1, math.ceil(fraction * size))
         self.kinds = {MODEL: (self._count, codec)}
 
     def _places(self, worker: int, round: int) -> np.ndarray:
@@ -218,7 +222,7 @@ class Random(Full):
         return mixed
 
 
-class Copy(NamedTuple):
+class NeighbourCopy(NamedTuple):
     """This worker's copy of a neighbour's weights.
 
     Attributes:
@@ -236,7 +240,7 @@ class Copy(NamedTuple):
         return self.incarnation in ("", state.incarnation) and state.round == self.round + ahead
 
 
-class Choco(Full):
+class ChocoSharing(Full):
     """CHOCO-SGD: the neighbours keep a copy of a worker's weights, and it sends the largest differences from that copy.
 
     Every round's state is needed, in order. A worker that misses one requests the full weights, which arrive two rounds
@@ -250,12 +254,14 @@ class Choco(Full):
 
     def __init__(self, size: int, codec: Codec, fraction: float, step_size: float, worker: int):
         super().__init__(size, codec)
-        self._chosen, self._step_size, self._me = Chosen(fraction, codec), step_size, f"ask{worker}"
+        self._chosen = Chosen(fraction, codec)
+        self._step_size = step_size
+        self._me = f"ask{worker}"
         self.kinds = {MODEL: (size, self._chosen), "whole": (size, codec)}
         self._round = 0
         # The neighbours' copy of this worker's weights; empty before the first round.
         self._own = np.zeros(0, np.float32)
-        self._copies: dict[int, Copy] = {}
+        self._copies: dict[int, NeighbourCopy] = {}
         # By neighbour: the round in which a missed state was noticed.
         self._asked: dict[int, int] = {}
         self._is_asked = False
@@ -263,7 +269,7 @@ class Choco(Full):
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
         copies = {name: known.copy() for name, known in saved.items()}
         self._own = copies.pop(OWN, self._own)
-        self._copies = {int(name): Copy(known, round) for name, known in copies.items()}
+        self._copies = {int(name): NeighbourCopy(known, round) for name, known in copies.items()}
         self._round = round
 
     def state(self) -> dict[str, np.ndarray]:
@@ -276,13 +282,15 @@ class Choco(Full):
             self._own = round_off(self._codec, values.copy())
             vectors = {"whole": values}
         else:
-            difference, sent = values - self._own, np.full_like(values, np.nan)
+            difference = values - self._own
+            sent = np.full_like(values, np.nan)
             positions = self._chosen.choose(difference)
             sent[positions] = difference[positions]
             self._add(self._own, round_off(self._chosen, sent.copy()))
             vectors = {MODEL: sent}
         extras = {f"ask{peer}": 1.0 for peer, since in sorted(self._asked.items()) if since == self._round}
-        self._round, self._is_asked = round, False
+        self._round = round
+        self._is_asked = False
         return Offer(vectors, extras, self._own)
 
     @staticmethod
@@ -304,7 +312,7 @@ class Choco(Full):
             if self._round > self._asked.get(peer, -ANSWER_ROUNDS) + ANSWER_ROUNDS:
                 self._asked[peer] = self._round
             return self._own
-        self._copies[peer] = Copy(values, state.round, state.incarnation)
+        self._copies[peer] = NeighbourCopy(values, state.round, state.incarnation)
         return values
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
@@ -324,11 +332,11 @@ def build(settings: Any, size: int, codec: Codec, seed: int, worker: int) -> Ful
     """
     match settings.__struct_config__.tag:
         case "topk":
-            return TopK(size, codec, settings.fraction)
+            return TopKSharing(size, codec, settings.fraction)
         case "random":
-            return Random(size, codec, settings.fraction, seed, worker)
+            return RandomSharing(size, codec, settings.fraction, seed, worker)
         case "wavelet":
-            return Wavelet(size, codec, settings.fractions, seed, worker)
+            return WaveletSharing(size, codec, settings.fractions, seed, worker)
         case "choco":
-            return Choco(size, codec, settings.fraction, settings.step_size, worker)
+            return ChocoSharing(size, codec, settings.fraction, settings.step_size, worker)
     return Full(size, codec)

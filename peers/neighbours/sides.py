@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from peers.session.lease import ENDED
 
 
-class Sides:
+class Reachability:
     """One worker's view of which workers are reachable. Not thread-safe.
 
     Args:
@@ -21,7 +21,8 @@ class Sides:
     """
 
     def __init__(self, worker: int, limit_s: float):
-        self._worker, self._limit_s = worker, limit_s
+        self._worker = worker
+        self._limit_s = limit_s
         self._heard: dict[int, tuple[int, float]] = {}
         self._silent: frozenset[int] = frozenset()
 

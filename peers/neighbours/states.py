@@ -62,12 +62,16 @@ class States(Mailbox):
 
     def __init__(self, worker: int, roster: Roster, options: Options, lead: int, refused: Callable[[int, str], None]):
         super().__init__(roster, refused)
-        self._worker, self._slack, self._lead = worker, options.slack, lead
-        self.board, self._rounds_a_step = str(worker) if options.is_direct else "", options.rounds_a_step
+        self._worker = worker
+        self._slack = options.slack
+        self._lead = lead
+        self.board = str(worker) if options.is_direct else ""
+        self._rounds_a_step = options.rounds_a_step
         self.is_behind = False
         # Wakes the idle reader threads.
         self._sought_more = threading.Condition(roster.lock)
-        self._round, self._peers = 0, frozenset[int]()
+        self._round = 0
+        self._peers = frozenset[int]()
         # By neighbour: the first round on its board, if that is ahead of the usable range.
         self._ahead: dict[int, int] = {}
         # The neighbours of this round that have not been read for it yet.
@@ -99,7 +103,7 @@ class States(Mailbox):
     def _sought(self, peers: Collection[int]) -> dict[int, Sought]:
         found = {}
         for number in peers:
-            if number not in self._unread and not self._may_read_on(number):
+            if number not in self._unread and not self._may_prefetch(number):
                 continue
             round = self._round if number in self._unread else self._round + 1
             if (rounds := self._usable_rounds(number, round)) is not None:
@@ -114,7 +118,8 @@ class States(Mailbox):
         peer = self.roster.peers[number]
         if not self._may_post(number, round):
             return None
-        low, high = max(peer.clock + 1, 0 if self._slack is None else round - self._slack), peer.last
+        low = max(peer.clock + 1, 0 if self._slack is None else round - self._slack)
+        high = peer.last
         if not self.is_behind:
             latest = round if self._slack == 0 else round + self._lead
             high = latest if high is None else min(high, latest)
@@ -133,7 +138,7 @@ class States(Mailbox):
             return False
         return peer.takes_part if self._slack is None else peer.clock >= round - self._slack
 
-    def _may_read_on(self, number: int) -> bool:
+    def _may_prefetch(self, number: int) -> bool:
         """Whether the neighbour's state of the next round may be prefetched."""
         is_read = self.roster.peers[number].clock == self._round
         return is_read and number in self._next and number not in self._early and not self.is_behind
@@ -153,7 +158,7 @@ class States(Mailbox):
             if found and found[0].kind == "goodbye":
                 self._note_stop(found[0].fields.get("stop"))
                 self.roster.leave(peer, round - 1)
-            elif round == self._round + 1 and self._may_read_on(peer):
+            elif round == self._round + 1 and self._may_prefetch(peer):
                 self._early[peer] = self.roster.peers[peer].incarnation, found
             else:
                 self._keep_state(peer, round, found)
@@ -183,7 +188,7 @@ class States(Mailbox):
     def note_ahead(self, peer: int, first: int) -> None:
         """Record that a neighbour's board starts at round `first`, beyond the usable range."""
         with self.roster.lock:
-            if first > self._round + 1 and self._may_read_on(peer):
+            if first > self._round + 1 and self._may_prefetch(peer):
                 # Stop prefetching; the next round reads the board again and decides.
                 self._next -= {peer}
                 return
@@ -247,7 +252,8 @@ class States(Mailbox):
         """
         with self.roster.lock:
             early, self._early = self._early if round == self._round + 1 else {}, {}
-            self._round, self._peers = round, frozenset(peers)
+            self._round = round
+            self._peers = frozenset(peers)
             self._next = self._peers.intersection(later) if self._slack == 0 else frozenset()
             self._unread = set(peers)
             for peer, (incarnation, found) in early.items():

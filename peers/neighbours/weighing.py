@@ -41,8 +41,11 @@ class Weighing:
     """
 
     def __init__(self, worker: int, graph: Graph, screen: Screen, rounds_a_step: int, buffers: BufferPool):
-        self._me, self._graph, self._screen = worker, graph, screen
-        self._rounds_a_step, self._buffers = rounds_a_step, buffers
+        self._me = worker
+        self._graph = graph
+        self._screen = screen
+        self._rounds_a_step = rounds_a_step
+        self._buffers = buffers
         # By neighbour: the rounds for which it was absent, minus the rounds since its return.
         self._away: Counter[int] = Counter()
 
@@ -100,7 +103,8 @@ class Weighing:
                 return own
             return taken.vectors[worker] if name is None else taken.states[worker].vectors[name]
 
-        total, scratch = np.empty_like(own), self._buffers.take(own.size)
+        total = np.empty_like(own)
+        scratch = self._buffers.take(own.size)
         weighted_sum([(weight, vector(worker)) for worker, weight in taken.weights.items()], total, scratch)
         self._buffers.give(scratch)
         return total

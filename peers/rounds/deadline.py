@@ -26,7 +26,8 @@ class Deadline:
     """
 
     def __init__(self, floor_s: float, ceiling_s: float, took_s: Iterable[float] = ()):
-        self._floor_s, self._ceiling_s = floor_s, ceiling_s
+        self._floor_s = floor_s
+        self._ceiling_s = ceiling_s
         self._took_s: deque[float] = deque(took_s, maxlen=KEPT)
         self._said_s = ceiling_s
 

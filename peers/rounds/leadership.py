@@ -43,7 +43,8 @@ class Leadership:
         """Record an announcement by `sender` as leader, and return whether to follow it."""
         if not self.is_in_force(sender, term):
             return False
-        self.term, self._holder = term, sender
+        self.term = term
+        self._holder = sender
         return True
 
     def is_in_force(self, sender: int, term: int) -> bool:

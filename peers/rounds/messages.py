@@ -38,7 +38,8 @@ class Messages(Mailbox):
         now: Callable[[], float] = time.monotonic,
     ):
         super().__init__(roster, refused, KEPT)
-        self._deadline, self._now = deadline, now
+        self._deadline = deadline
+        self._now = now
         self.arrivals = 0
         self._closed: dict[str, int] = {}
         # When the answers were requested, by kind and round.

@@ -100,12 +100,17 @@ class Rounds:
         options: Options,
         log: Callable[[str], None],
     ):
-        self._bus, self._layout, self._options, self._log = bus, layout, options, log
+        self._bus = bus
+        self._layout = layout
+        self._options = options
+        self._log = log
         # The filter's history is local, so a new leader starts afresh. A study has few rounds, so it gates early.
         self.screen = Screen(
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
-        self.leadership, self.deadline, self.buffers = leadership, deadline, BufferPool()
+        self.leadership = leadership
+        self.deadline = deadline
+        self.buffers = BufferPool()
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.messages = Messages(self.roster, deadline, self.screen.note_refused)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
@@ -208,8 +213,9 @@ class Rounds:
         Raises:
             StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
         """
-        sender, sought = announced.sender, Sought(announced.incarnation, round, round, board)
-        patience = self.roster.patience(lambda: f"the state of round {round} of worker {sender}")
+        sender = announced.sender
+        sought = Sought(announced.incarnation, round, round, board)
+        timer = self.roster.start_timer(lambda: f"the state of round {round} of worker {sender}")
         has_failed = False
         # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
         with self.roster.waiting:
@@ -230,7 +236,7 @@ class Rounds:
                     continue
                 if posted is not None or is_last:
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
-                patience.go_on()
+                timer.tick()
 
     def has_gone_on(self, announced: Received) -> bool:
         """Whether the sender of an announcement is gone, or has made another one since."""
@@ -281,7 +287,8 @@ class Rounds:
             self.messages.note_answer(kind, round, received.at_s)
 
     def _message(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> Received | None:
-        received, term = self.messages.get(kind, sender, round), self.leadership.term
+        received = self.messages.get(kind, sender, round)
+        term = self.leadership.term
         if received is None:
             return None
         said = received.extras | received.fields
@@ -298,7 +305,8 @@ class Rounds:
         """Return the senders whose answer may still arrive."""
         # A peer that said goodbye after this round has answered, but the answer may still be unread on its direct
         # stream.
-        live, now = self.roster.reached(awaited.round), self.roster.incarnations()
+        live = self.roster.reached(awaited.round)
+        now = self.roster.incarnations()
         return [
             sender
             for sender in awaited.senders

@@ -20,7 +20,7 @@ from peers.wire.layout import Layout
 
 
 @dataclass
-class _Stream:
+class _AssemblyState:
     """One stream of one incarnation of a sender.
 
     Attributes:
@@ -43,8 +43,9 @@ class Decoder:
     """
 
     def __init__(self, layout: Layout, buffers: BufferPool):
-        self._layout, self._buffers = layout, buffers
-        self._streams: dict[tuple[int, bool], _Stream] = {}
+        self._layout = layout
+        self._buffers = buffers
+        self._streams: dict[tuple[int, bool], _AssemblyState] = {}
 
     def feed(self, entry: Entry) -> Received | None:
         """Add an entry, and return the message if this entry completes it.
@@ -58,10 +59,11 @@ class Decoder:
     def _feed(self, entry: Entry) -> Received | None:
         stream = self._streams.get((entry.sender, entry.is_direct))
         if stream is None or stream.incarnation != entry.incarnation:
-            stream = _Stream(entry.incarnation, Assembler(self._layout, self._buffers))
+            stream = _AssemblyState(entry.incarnation, Assembler(self._layout, self._buffers))
             self._streams[entry.sender, entry.is_direct] = stream
         if not entry.is_contiguous:
-            stream.assembler, stream.is_torn = Assembler(self._layout, self._buffers), True
+            stream.assembler = Assembler(self._layout, self._buffers)
+            stream.is_torn = True
         try:
             received = stream.assembler.feed(entry)
         except MessageError as error:

@@ -52,7 +52,10 @@ class LeaseKeeper:
     ):
         self._workers = workers
         self._now = now
-        self._bus, self._lease_s, self._log, self._on_failure = bus, lease_s, log, on_failure
+        self._bus = bus
+        self._lease_s = lease_s
+        self._log = log
+        self._on_failure = on_failure
         self._lock = threading.Lock()
         # Held while a lease is written, so that an older one cannot overwrite it. A non-urgent change needs only
         # `_lock`.
@@ -85,7 +88,8 @@ class LeaseKeeper:
         self._hello = hello
         self._lease = msgspec.structs.replace(self._lease, common=sorted(common))
         self._bus.put_state({"hello": hello})
-        deadline, has_logged = self._now() + self._lease_s + 1, False
+        deadline = self._now() + self._lease_s + 1
+        has_logged = False
         while True:
             try:
                 self._lease = self._renewed()

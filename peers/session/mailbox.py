@@ -32,7 +32,9 @@ class Mailbox:
     """
 
     def __init__(self, roster: Roster, refused: Callable[[int, str], None], most: int | None = None):
-        self.roster, self.refused, self._most = roster, refused, most
+        self.roster = roster
+        self.refused = refused
+        self._most = most
         # By kind and sender.
         self._kept: defaultdict[str, dict[int, deque[Received]]] = defaultdict(dict)
         self._counts: Counter[str] = Counter()

@@ -75,7 +75,7 @@ class Start:
     peer_infos: dict[int, dict[str, Any]] = field(default_factory=dict)
 
 
-class Misfit(NamedTuple):
+class MismatchedPeer(NamedTuple):
     """A peer with a different experiment: its incarnation, the values that differ, and a message about them."""
 
     incarnation: str
@@ -123,13 +123,17 @@ class Rendezvous:
         absent: Callable[[], Collection[int]] = tuple,
     ):
         self._known_absent = absent
-        self._bus, self._agreed = bus, agreed
+        self._bus = bus
+        self._agreed = agreed
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
         self._everybody = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
-        self._peer_info, self._may_replay, self._places = peer_info or {}, may_replay, places
+        self._peer_info = peer_info or {}
+        self._may_replay = may_replay
+        self._places = places
         self._peer_infos: dict[int, dict[str, Any]] = {}
-        self._misfits: dict[int, Misfit] = {}
-        self._watch, self._changed = watch, changed
+        self._misfits: dict[int, MismatchedPeer] = {}
+        self._watch = watch
+        self._changed = changed
         self._finished: Collection[int] = ()
         self._lease_s, self._timeout_s, self._begin_with = options.lease_s, options.timeout_s, options.begin_with
         self._sees_all = workers is None
@@ -190,7 +194,8 @@ class Rendezvous:
         agreeing: dict[int, tuple[str, list[int]]] = {}
         incarnations: dict[int, str] = {}
         heard: frozenset[int] = frozenset()
-        next_line, pause_s = time.monotonic() + 3.0, 10.0
+        next_line = time.monotonic() + 3.0
+        pause_s = 10.0
         while True:
             self.lease.check()
             self._finished = self._watch()
@@ -203,7 +208,8 @@ class Rendezvous:
                 self._last_signs = []
             if found != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
                 # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
-                deadline, incarnations = time.monotonic() + self._timeout_s, found
+                deadline = time.monotonic() + self._timeout_s
+                incarnations = found
             for peer, lease in leases.items():
                 known = agreeing.get(peer) or self._misfits.get(peer) or ("",)
                 if lease is not None and known[0] != lease.incarnation:
@@ -222,7 +228,8 @@ class Rendezvous:
             if start is not None:
                 return start
             if not self._heard <= heard:
-                deadline, heard = time.monotonic() + self._timeout_s, self._heard
+                deadline = time.monotonic() + self._timeout_s
+                heard = self._heard
             now = time.monotonic()
             missing = [peer for peer in self._peers if leases.get(peer) is None]
             if now >= deadline and self._begin_with is None:
@@ -335,7 +342,8 @@ class Rendezvous:
 
     def _together(self, step: int, seen: dict[int, str]) -> Start:
         self.lease.show(phase="training", step=step, since=step, seen=seen)
-        self._begun_with, self._begun_s = seen, time.monotonic()
+        self._begun_with = seen
+        self._begun_s = time.monotonic()
         return Start("together", step, seen, peer_infos=self._peer_infos)
 
     def _follow_first(
@@ -488,7 +496,8 @@ class Rendezvous:
             hello = self._hello_of(peer, lease.incarnation)
             if hello is None:
                 return None
-            theirs, checkpoints = hello["agreed"], [int(step) for step in hello["checkpoints"]]
+            theirs = hello["agreed"]
+            checkpoints = [int(step) for step in hello["checkpoints"]]
             self._peer_infos[peer] = dict(hello["peer_info"])
         except (BusError, MessageError, KeyError, TypeError, ValueError, OverflowError):
             return None
@@ -506,7 +515,7 @@ class Rendezvous:
                 time.sleep(SEEN_S)
                 raise DisagreementError(said)
             self._log(f"{said}; starting without worker {peer}, unless the majority agrees with it")
-            self._misfits[peer] = Misfit(lease.incarnation, {key: theirs.get(key) for key in different}, said)
+            self._misfits[peer] = MismatchedPeer(lease.incarnation, {key: theirs.get(key) for key in different}, said)
             return None
         return checkpoints
 

@@ -61,12 +61,15 @@ class ServerReader:
         known: Mapping[int, str],
         log: Callable[[str], None],
     ):
-        self._bus, self._server = bus, server
-        self._decoder, self._mailbox, self._roster = decoder, mailbox, mailbox.roster
+        self._bus = bus
+        self._server = server
+        self._decoder = decoder
+        self._mailbox = mailbox
+        self._roster = mailbox.roster
         self._lease_s = lease_s
         self._known = dict(known)
         # By stream: the latest entry that was reread.
-        self._doubted: dict[tuple[int, bool], tuple[str, int]] = {}
+        self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
         self.poll_s = min(max(1.0, len(bus.servers) / FEW_SERVERS), lease_s / 4)
         self._next_poll = self._quiet_until = 0.0
         self._last_answer = time.monotonic()
@@ -152,7 +155,7 @@ class ServerReader:
             if stream not in again and not self._take(entry):
                 # Reread the stream from the corrupted entry, or its round would be missing forever.
                 self._mailbox.count("damaged")
-                self._doubted[stream] = entry.incarnation, entry.sequence
+                self._reread[stream] = entry.incarnation, entry.sequence
                 self._bus.read_again(entry)
                 again.add(stream)
 
@@ -161,7 +164,7 @@ class ServerReader:
         try:
             received = self._decoder.feed(entry)
         except MessageError as error:
-            if error.is_damage and self._doubted.get((entry.sender, entry.is_direct)) != (
+            if error.is_damage and self._reread.get((entry.sender, entry.is_direct)) != (
                 entry.incarnation,
                 entry.sequence,
             ):
@@ -178,19 +181,19 @@ class ServerReader:
         for peer, lease in leases.items():
             if lease is None:
                 if time.monotonic() >= self._quiet_until and self._roster.peers[peer].is_here:
-                    self._read_on()
+                    self._drain()
                     self._drop(peer, "its lease has expired")
             elif self._known.get(peer) != lease.incarnation:
                 if peer in self._known:
                     self._log(f"worker {peer} was restarted on {lease.host.split('/', 1)[0]}")
-                    self._read_on()
+                    self._drain()
                     self._mailbox.restarted(peer, lease.incarnation)
                 self._known[peer] = lease.incarnation
                 self._follow(peer, lease.incarnation)
             else:
                 self._roster.back(peer)
 
-    def _read_on(self) -> None:
+    def _drain(self) -> None:
         """Drain the available entries, so that all workers get the same final messages from a departed peer."""
         for _ in range(LAST_READS):
             if not self._read(0.01):
@@ -210,7 +213,8 @@ class ReaderThreads:
     """
 
     def __init__(self, readers: Sequence[ServerReader], fail: Callable[[PeersError], None]):
-        self._readers, self._fail = readers, fail
+        self._readers = readers
+        self._fail = fail
         self._closing = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(reader,), name=f"degan-reader-{number}", daemon=True)

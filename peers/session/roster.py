@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
 from peers.options import Options
 from peers.types import LOG_AFTER_S, Company
@@ -49,7 +49,7 @@ class Peer:
         return self.is_here and not self.is_joining
 
 
-class Patience:
+class WaitTimer:
     """Times one wait: logs when it gets long, and raises at its timeout.
 
     Args:
@@ -62,10 +62,14 @@ class Patience:
     def __init__(
         self, describe: Callable[[], str], timeout_s: float, log: Callable[[str], None], now: Callable[[], float]
     ):
-        self._describe, self._timeout_s, self._log, self._now = describe, timeout_s, log, now
-        self._began_s, self._next_line_s = now(), LOG_AFTER_S
+        self._describe = describe
+        self._timeout_s = timeout_s
+        self._log = log
+        self._now = now
+        self._began_s = now()
+        self._next_line_s = LOG_AFTER_S
 
-    def go_on(self) -> float:
+    def tick(self) -> float:
         """Log a line if one is due, and return the seconds until the next line or the timeout.
 
         Raises:
@@ -105,9 +109,11 @@ class Roster:
     ):
         self.lock = threading.RLock()
         self.peers = {number: Peer() for number in sorted(numbers)}
-        self.waiting = Busy()
+        self.waiting = BusyTimer()
         self.stop_at: int | None = None
-        self._options, self._log, self._now = options, log, now
+        self._options = options
+        self._log = log
+        self._now = now
         self._changed = threading.Condition(self.lock)
         self._failure: BaseException | None = None
         # The condition for which the main thread waits.
@@ -140,8 +146,11 @@ class Roster:
         """Record that a peer has restarted, and is fetching another worker's state."""
         with self.lock:
             peer = self.peers[number]
-            peer.incarnation, peer.last = incarnation, None
-            peer.is_here, peer.is_joining, peer.is_lost = True, True, False
+            peer.incarnation = incarnation
+            peer.last = None
+            peer.is_here = True
+            peer.is_joining = True
+            peer.is_lost = False
             self.touch()
 
     def note(self, number: int, round: int) -> None:
@@ -177,7 +186,8 @@ class Roster:
             peer = self.peers[number]
             was_lost = peer.is_lost
             if was_lost:
-                peer.is_here, peer.is_lost = True, False
+                peer.is_here = True
+                peer.is_lost = False
                 self.touch()
         if was_lost:
             self._log(f"worker {number} is back")
@@ -270,7 +280,7 @@ class Roster:
             StalledError: the condition did not come true within the timeout.
             PeersError: the first failure of another thread.
         """
-        patience = self.patience(describe, timeout_s)
+        timer = self.start_timer(describe, timeout_s)
         with self.waiting, self.lock:
             self._awaited = is_done
             try:
@@ -278,14 +288,14 @@ class Roster:
                     self.check()
                     if is_done():
                         return
-                    self._changed.wait(min(patience.go_on(), 1.0))
+                    self._changed.wait(min(timer.tick(), 1.0))
             finally:
                 self._awaited = _nothing
 
-    def patience(self, describe: Callable[[], str], timeout_s: float | None = None) -> Patience:
+    def start_timer(self, describe: Callable[[], str], timeout_s: float | None = None) -> WaitTimer:
         """Start the timer for a wait. The default timeout is the stall timeout."""
         timeout_s = self._options.stall_timeout_s if timeout_s is None else timeout_s
-        return Patience(describe, timeout_s, self._log, self._now)
+        return WaitTimer(describe, timeout_s, self._log, self._now)
 
 
 def _nothing() -> bool:

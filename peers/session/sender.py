@@ -22,7 +22,8 @@ class Sender:
     def __init__(self, on_failure: Callable[[BaseException], None]):
         self._on_failure = on_failure
         self._pool = ThreadPoolExecutor(1, "degan-sender")
-        self._room, self._turn = threading.Semaphore(MOST_JOBS), threading.Lock()
+        self._room = threading.Semaphore(MOST_JOBS)
+        self._turn = threading.Lock()
         self._newest: Future[None] = Future()
         self._newest.set_result(None)
         self._is_over = False

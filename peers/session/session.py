@@ -53,8 +53,12 @@ class Session:
         log: Callable[[str], None],
         buffers: BufferPool,
     ):
-        self._bus, self._layout, self._options, self._log = bus, layout, options, log
-        self._mailbox, self._roster = mailbox, mailbox.roster
+        self._bus = bus
+        self._layout = layout
+        self._options = options
+        self._log = log
+        self._mailbox = mailbox
+        self._roster = mailbox.roster
         self._decoder = Decoder(layout, buffers)
         self._sender = Sender(lambda error: self._roster.fail(failed(error, "publishing")))
         self._readers: ReaderThreads | None = None
@@ -87,7 +91,8 @@ class Session:
             How many peers had not finished within the finish timeout.
         """
         self.publish("goodbye", round, {})
-        missing, limit_s = 0, self._options.finish_timeout_s
+        missing = 0
+        limit_s = self._options.finish_timeout_s
         try:
             self._roster.until(lambda: not unfinished(), lambda: f"workers {names(unfinished())} to finish", limit_s)
         except StalledError as error:

@@ -77,7 +77,9 @@ def read_state(
     Raises:
         MessageError: the state is corrupted, or its vectors are not `names`.
     """
-    assembler, vectors, values = Assembler(layout, buffers), Vectors(), dict[str, Any]()
+    assembler = Assembler(layout, buffers)
+    vectors = Vectors()
+    values = dict[str, Any]()
     for entry in posted.entries or ():
         received = assembler.feed(entry)
         if received is None or received.round != posted.round:
@@ -139,7 +141,9 @@ class Shelf:
     """
 
     def __init__(self, bus: Bus, submit: Callable[[Callable[[], None]], None], lease_s: float):
-        self._bus, self._submit, self._lease_s = bus, submit, lease_s
+        self._bus = bus
+        self._submit = submit
+        self._lease_s = lease_s
         # The expiry time of each board.
         self._given: dict[str, float] = {}
 

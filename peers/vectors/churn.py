@@ -20,8 +20,12 @@ class Churn:
     """
 
     def __init__(self, workers: int, rate: float, correlation: float, seed: int):
-        self._workers, self._rate, self._correlation, self._seed = workers, rate, correlation, seed
-        self._step, self._is_absent = 0, np.zeros(workers, dtype=bool)
+        self._workers = workers
+        self._rate = rate
+        self._correlation = correlation
+        self._seed = seed
+        self._step = 0
+        self._is_absent = np.zeros(workers, dtype=bool)
 
     def absent(self, step: int) -> frozenset[int]:
         """Return the workers that are absent in a step. Steps count from 1, and must be queried in ascending order."""

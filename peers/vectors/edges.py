@@ -229,7 +229,8 @@ def epidemic(workers: int, degree: int, random: np.random.Generator) -> Edges:
 
 def pieces(edges: Edges) -> list[tuple[int, ...]]:
     """The connected components of an undirected graph, each in ascending order, by their first worker."""
-    groups, is_reached = [], np.zeros(edges.workers, dtype=bool)
+    groups = []
+    is_reached = np.zeros(edges.workers, dtype=bool)
     while not is_reached.all():
         waves = edges.waves(int(is_reached.argmin()), is_reached)
         groups.append(tuple(np.sort(np.concatenate(list(waves))).tolist()))

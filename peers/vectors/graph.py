@@ -83,8 +83,10 @@ class Graph:
         is_directed: bool = False,
         is_uniform: bool = False,
     ):
-        self.workers, self.is_directed = workers, is_directed
-        self._period, self._is_uniform = period, is_uniform
+        self.workers = workers
+        self.is_directed = is_directed
+        self._period = period
+        self._is_uniform = is_uniform
         self._kept = lru_cache(KEPT)(draw)
         self._kept_row = lru_cache(KEPT)(self._row)
         self._kept_neighbours = lru_cache(KEPT)(lambda worker, round: self._at(round).of(worker))
@@ -182,7 +184,8 @@ class Graph:
         """
         if not self.is_dynamic:
             return self.spectral_gap()
-        product, passed = np.identity(self.workers), 0
+        product = np.identity(self.workers)
+        passed = 0
         # Below this distance, only rounding error remains.
         while passed < (self._period or ROUNDS) and np.linalg.norm(product - product.mean(axis=0)) > 1e-9:
             product = self.matrix(passed) @ product
@@ -237,7 +240,8 @@ class Graph:
         `is_here`, bool (workers,), marks the available states; None for all.
         """
         at = self._at(round)
-        neighbours, own = at.rows(first, end), at.degrees[first:end, None]
+        neighbours = at.rows(first, end)
+        own = at.degrees[first:end, None]
         share = 1 / (1 + own)
         found = np.where(neighbours, share if self._is_uniform else 1 / (1 + np.maximum(own, at.degrees)), 0.0)
         if is_here is not None:

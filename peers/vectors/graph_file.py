@@ -25,14 +25,14 @@ _TITLE = re.compile(r"(?:source|src|from|node|worker|peer|u|i)[ _]?[01]?", re.IG
 Row = tuple[int, list[str]]
 
 
-class Listed(NamedTuple):
+class FileEdges(NamedTuple):
     """The edges of a file, each in both directions, and whether columns were ignored."""
 
     edges: Edges
     has_more: bool
 
 
-def edges_of(rows: Iterable[Row], workers: int, name: str) -> Listed:
+def edges_of(rows: Iterable[Row], workers: int, name: str) -> FileEdges:
     """Parse the rows of a file into edges.
 
     Args:
@@ -47,27 +47,27 @@ def edges_of(rows: Iterable[Row], workers: int, name: str) -> Listed:
     rows = [(line, _without_attributes(words)) for line, words in rows]
     pairs = [(line, words[:2]) for line, words in rows]
     if rows and _TITLE.fullmatch(rows[0][1][0]):
-        return Listed(_edges(pairs[1:], workers, name), has_attributes or rows != pairs)
+        return FileEdges(_edges(pairs[1:], workers, name), has_attributes or rows != pairs)
     third = [words[2] for _, words in rows if len(words) == 3]
     if not rows or len(third) < len(rows) or not all(map(_NUMBER.fullmatch, third)):
-        return Listed(_edges(rows, workers, name), has_attributes)
+        return FileEdges(_edges(rows, workers, name), has_attributes)
     if not all(map(str.isdigit, third)):
-        return Listed(_edges(pairs, workers, name), True)
+        return FileEdges(_edges(pairs, workers, name), True)
     try:
         edges = _edges(pairs, workers, name)
     except GraphError:
-        return Listed(_edges(rows, workers, name), False)
+        return FileEdges(_edges(rows, workers, name), False)
     try:
         neighbours = _edges(rows, workers, name)
     except GraphError:
-        return Listed(edges, True)
+        return FileEdges(edges, True)
     if len(neighbours) != len(edges) and not _has_both_directions(rows, neighbours):
         line, words = rows[0]
         raise GraphError(
             f"graph: {name}, line {line}: {words[2]} could be a neighbour of {words[0]} or the weight of an edge; "
             f"write one edge per line, such as: {words[0]} {words[1]}"
         )
-    return Listed(neighbours, False)
+    return FileEdges(neighbours, False)
 
 
 def _without_attributes(words: list[str]) -> list[str]:

@@ -45,7 +45,8 @@ def cancelling(size: int, std: float, weights: Mapping[int, float], draw: Normal
             proportional to their weights.
         weights: the weight that each receiver gives this worker's vector; at least two receivers.
     """
-    count, largest = len(weights), max(weights.values())
+    count = len(weights)
+    largest = max(weights.values())
     fresh = {receiver: draw(size) for receiver in sorted(weights)}
     mean = sum(fresh.values()) / np.float32(count)
     scale = std * math.sqrt(count / (count - 1)) * largest

@@ -34,7 +34,9 @@ class Schedule:
     """
 
     def __init__(self, size: int, parts: int, since: int = 0):
-        self.size, self.parts, self.since = size, parts, since
+        self.size = size
+        self.parts = parts
+        self.since = since
         self.slices = tuple(balanced(Slice(0, size), parts))
 
     @property

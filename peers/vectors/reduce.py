@@ -282,7 +282,8 @@ def _sorted_blocks(vectors: list[np.ndarray]) -> Iterator[tuple[slice, np.ndarra
     Sorts by compare-and-exchange of whole rows (an odd-even transposition network). For 3 to 16 vectors this is 2 to 30
     times faster than numpy's sort along the first axis, which sorts one coordinate at a time.
     """
-    count, size = len(vectors), vectors[0].size
+    count = len(vectors)
+    size = vectors[0].size
     block = np.empty((count, min(BLOCK_VALUES, size)), dtype=np.float32)
     lower = np.empty((max(1, count // 2), block.shape[1]), dtype=np.float32)
     for start in range(0, size, BLOCK_VALUES):
@@ -292,7 +293,8 @@ def _sorted_blocks(vectors: list[np.ndarray]) -> Iterator[tuple[slice, np.ndarra
             row[:] = vector[here]
         np.copyto(rows, np.float32(np.inf), where=np.isnan(rows))
         for turn in range(count):
-            left, right = rows[turn % 2 : count - 1 : 2], rows[turn % 2 + 1 : count : 2]
+            left = rows[turn % 2 : count - 1 : 2]
+            right = rows[turn % 2 + 1 : count : 2]
             least = lower[: len(left), : rows.shape[1]]
             np.minimum(left, right, out=least)
             np.maximum(left, right, out=right)

@@ -71,7 +71,11 @@ class Screen:
     ):
         self._gates_early = gates_early
         self.counts: Counter[str] = Counter()
-        self._worker, self._factor, self._most, self._is_alike, self._log = worker, factor, most_offences, is_alike, log
+        self._worker = worker
+        self._factor = factor
+        self._most = most_offences
+        self._is_alike = is_alike
+        self._log = log
         self._windows: dict[Slice, deque[float]] = {}
         # The ratio, at least 1, between each accepted norm and the median norm of its round.
         self._ratios: deque[float] = deque(maxlen=WINDOW)
@@ -115,7 +119,8 @@ class Screen:
         if not self._is_alike:
             known = self._newest.setdefault(part, {})
             known.update(norms)
-        usual, allowance = self._usual(part), self._allowance()
+        usual = self._usual(part)
+        allowance = self._allowance()
         accepted = {sender for sender, norm in norms.items() if norm <= self._limit(usual, allowance, sender, known)}
         middle = _middle([norm for sender, norm in known.items() if sender in accepted or sender not in norms])
         for sender, norm in norms.items():

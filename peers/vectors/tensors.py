@@ -98,7 +98,8 @@ class Tensors:
             named = {str(name): one for name, one in module.items()}
         else:
             named = {f"tensor {place}": one for place, one in enumerate(module)}
-        tensors, known = {}, set()
+        tensors = {}
+        known = set()
         for name, tensor in named.items():
             _check(name, tensor)
             if tensor.is_floating_point() and id(tensor) not in known:

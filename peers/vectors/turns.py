@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 
-class Turns:
+class VectorLock:
     """A context manager for non-blocking vector work. It does nothing until `begin` is called."""
 
     def __init__(self) -> None:
@@ -30,4 +30,4 @@ class Turns:
 
 
 # The instance for this process.
-TURNS = Turns()
+TURNS = VectorLock()

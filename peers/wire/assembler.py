@@ -14,7 +14,7 @@ from peers.errors import MessageError
 from peers.types import Entry, Received, Slice
 from peers.vectors.buffers import BufferPool
 from peers.wire.fields import decode_fields
-from peers.wire.header import MAX_HEADER_BYTES, MAX_ROUND, VERSION, Header, decode_header, is_sound, is_whole
+from peers.wire.header import MAX_HEADER_BYTES, MAX_ROUND, VERSION, Header, decode_header, has_valid_checksum, is_intact
 from peers.wire.layout import Layout
 
 
@@ -27,7 +27,8 @@ class Assembler:
     """
 
     def __init__(self, layout: Layout, buffers: BufferPool | None = None):
-        self._layout, self._kinds = layout, layout.carried
+        self._layout = layout
+        self._kinds = layout.carried
         self._buffers = buffers or BufferPool()
         self._partial: Received | None = None
         self._pieces: list[Slice] = []
@@ -44,7 +45,7 @@ class Assembler:
         try:
             return self._feed(entry)
         except MessageError as error:
-            error.is_damage = not is_sound(entry)
+            error.is_damage = not is_intact(entry)
             if not error.is_damage:
                 self._partial = None
             raise
@@ -69,7 +70,8 @@ class Assembler:
             raise MessageError(
                 "incomplete", f"chunk {header.i} of {header.k} {header.r} arrived without the preceding chunks"
             )
-        piece, whole = self._pieces[header.i], partial.slice
+        piece = self._pieces[header.i]
+        whole = partial.slice
         codec = codec.at(piece)
         if not codec.fits(len(entry.payload), piece.size):
             expected = codec.encoded_bytes(piece.size)
@@ -81,7 +83,8 @@ class Assembler:
         self._next += 1
         if self._next < len(self._pieces):
             return None
-        partial.last_sequence, self._partial = entry.sequence, None
+        partial.last_sequence = entry.sequence
+        self._partial = None
         return partial
 
     def _checked(self, entry: Entry) -> Header:
@@ -102,12 +105,13 @@ class Assembler:
             raise MessageError("kind", f"unknown kind {header.k[:32]!r}")
         if not 0 <= header.r < MAX_ROUND:
             raise MessageError("malformed", f"round {header.r} is out of range")
-        if not is_whole(header, entry.header, entry.payload):
+        if not has_valid_checksum(header, entry.header, entry.payload):
             raise MessageError("checksum", f"chunk {header.i} of {header.k} {header.r} is corrupted")
         return header
 
     def _begin(self, entry: Entry, header: Header) -> None:
-        whole, usual = Slice(header.a, header.b), self._kinds.vectors[header.k]
+        whole = Slice(header.a, header.b)
+        usual = self._kinds.vectors[header.k]
         codec = next((codec for codec in usual if codec.name == header.c), None)
         # The layout validates the slice before anything of that size is computed or allocated.
         pieces = list(codec.pieces(whole)) if codec and self._layout.allows(header.k, header.r, whole) else []
@@ -116,7 +120,9 @@ class Assembler:
             raise MessageError("layout", f"{header.k} {header.r} is {came}, which this run's layout does not allow")
         if not all(math.isfinite(value) for value in header.x.values()):
             raise MessageError("malformed", "the header has a non-finite number")
-        self._pieces, self._codec, self._next = pieces, codec, 0
+        self._pieces = pieces
+        self._codec = codec
+        self._next = 0
         self._partial = Received(
             header.k,
             entry.sender,

@@ -62,13 +62,13 @@ def is_chunk(entry: Entry) -> bool:
         return False
 
 
-def is_sound(entry: Entry) -> bool:
+def is_intact(entry: Entry) -> bool:
     """Whether an entry matches its checksum, and so arrived intact, even if it is not a valid message."""
     packed = bytes(entry.header)
     return checksum(entry.payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big") == packed[-SUM_BYTES:]
 
 
-def is_whole(header: Header, packed: Buffer, payload: Buffer) -> bool:
+def has_valid_checksum(header: Header, packed: Buffer, payload: Buffer) -> bool:
     """Whether a decoded header's checksum matches its bytes and the payload."""
     expected = checksum(payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big")
     return header.z == expected == packed[-SUM_BYTES:]

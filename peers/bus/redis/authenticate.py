@@ -36,7 +36,8 @@ class Authenticator:
     """
 
     def __init__(self, run_key: bytes | None, keys: Keys, log: Callable[[str], None]):
-        self._run_key, self._keys = run_key, keys
+        self._run_key = run_key
+        self._keys = keys
         self._macs: dict[str, Macs] = {}
         self._cipher: dict[str, Cipher] = {}
         self.refusals = Refusals(log)
@@ -62,7 +63,8 @@ class Authenticator:
 
     def mac_lease(self, lease: Lease) -> bytes:
         """Serialise a lease. With a run key it is encrypted, because it contains the host name."""
-        value, cipher = _encode_lease(lease), self.cipher(self._keys.lease(lease.worker))
+        value = _encode_lease(lease)
+        cipher = self.cipher(self._keys.lease(lease.worker))
         return value if cipher is None else MARK + cipher.field("", value)
 
     def open_lease(self, worker: int, value: Any) -> Lease | None:

@@ -23,10 +23,10 @@ from typing import NamedTuple
 
 import redis
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.cipher import Watch
-from peers.bus.redis.client import BLOCK_S, REPLY_BYTES, answer_of, asking, open_reading_link, read_fields
+from peers.bus.redis.cipher import ReplayDetector
+from peers.bus.redis.client import BLOCK_S, REPLY_BYTES, answer_of, as_bus_errors, open_reading_link, read_fields
 from peers.bus.redis.resp import Connection, command
 from peers.types import Buffer, Entry, Posted, Sought
 from peers.wire.header import MAX_HEADER_BYTES
@@ -55,7 +55,7 @@ def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tu
     yield END + count, b"", b""
 
 
-class Bounds(NamedTuple):
+class RoundLimits(NamedTuple):
     """Size limits for one round of a board.
 
     Attributes:
@@ -76,7 +76,7 @@ class Bounds(NamedTuple):
         return is_small and len(entries) <= self.entries
 
 
-class Board:
+class BoardCursor:
     """The read state of one board: the requested range, and the entries of the incomplete round.
 
     Args:
@@ -94,16 +94,21 @@ class Board:
 
     __slots__ = ("peer", "sought", "after", "round", "entries", "round_bytes", "_cipher", "_refusals", "_watch")
 
-    def __init__(self, key: str, peer: int, sought: Sought, authenticator: Authenticator, watch: Watch):
-        self.peer, self.sought = peer, sought
-        self._cipher, self._refusals, self._watch = authenticator.cipher(key), authenticator.refusals, watch
+    def __init__(self, key: str, peer: int, sought: Sought, authenticator: Authenticator, watch: ReplayDetector):
+        self.peer = peer
+        self.sought = sought
+        self._cipher = authenticator.cipher(key)
+        self._refusals = authenticator.refusals
+        self._watch = watch
         self.entries: list[Entry] | None = None
         self.round_bytes = 0
         self.begin(sought.low)
 
     def begin(self, round: int) -> None:
         """Read from the beginning of this round."""
-        self.after, self.round, self.entries = before(round), -1, None
+        self.after = before(round)
+        self.round = -1
+        self.entries = None
 
     def seek(self, sought: Sought) -> None:
         """Change the requested range. A partly received round within the new range is kept."""
@@ -112,7 +117,9 @@ class Board:
         if not self.entries or not sought.low <= self.round <= high:
             self.begin(sought.low)
 
-    def take(self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, bounds: Bounds) -> Posted | None:
+    def take(
+        self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, bounds: RoundLimits
+    ) -> Posted | None:
         """Check and add the next entry, and return the round if this entry completes it.
 
         A round that exceeds the bounds is returned immediately, without entries.
@@ -131,14 +138,16 @@ class Board:
             self._refusals.note(self.peer, "oversized", f"round {round} on its board")
         return posted
 
-    def _add(self, item_id: bytes, entry: Entry | None, bounds: Bounds) -> Posted | None:
+    def _add(self, item_id: bytes, entry: Entry | None, bounds: RoundLimits) -> Posted | None:
         self.after = item_id
         round, number = place_of(item_id)
         high = self.sought.high
         if high is not None and round > high:
             return Posted(round, None)
         if round != self.round:
-            self.round, self.entries, self.round_bytes = round, [], 0
+            self.round = round
+            self.entries = []
+            self.round_bytes = 0
         entries = self.entries
         if entries is None or entry is None or number not in (len(entries) + 1, END + len(entries)):
             self.entries = None
@@ -203,13 +212,16 @@ class BoardReader:
         received_bytes: payload and header bytes so far.
     """
 
-    def __init__(self, client: redis.Redis, name: str, busy: Busy, authenticator: Authenticator):
-        self._client, self.name, self._busy = client, name, busy
-        self._authenticator, self._watch = authenticator, Watch()
+    def __init__(self, client: redis.Redis, name: str, busy: BusyTimer, authenticator: Authenticator):
+        self._client = client
+        self.name = name
+        self._busy = busy
+        self._authenticator = authenticator
+        self._watch = ReplayDetector()
         self.received_bytes = 0
         self._lock = threading.Lock()
         self._link: Connection | None = None
-        self._boards: dict[bytes, Board] = {}
+        self._boards: dict[bytes, BoardCursor] = {}
         # Whether a reply is pending, and the request if it came from `expect`.
         self._is_asked = False
         self._expected: Mapping[str, tuple[int, Sought]] | None = None
@@ -218,7 +230,7 @@ class BoardReader:
         self,
         boards: Mapping[str, tuple[int, Sought]],
         timeout_s: float,
-        bounds: Bounds,
+        bounds: RoundLimits,
         reads_on: bool = True,
     ) -> dict[int, Posted]:
         """See `peers.bus.door.Bus.look`.
@@ -241,7 +253,7 @@ class BoardReader:
                 # The prefetch request may have timed out before the round was posted.
                 is_expected = False
 
-    def expect(self, boards: Mapping[str, tuple[int, Sought]], bounds: Bounds) -> None:
+    def expect(self, boards: Mapping[str, tuple[int, Sought]], bounds: RoundLimits) -> None:
         """See `peers.bus.door.Bus.expect`. The arguments are those of `look`."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
@@ -253,10 +265,10 @@ class BoardReader:
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
         """Hold the lock, and convert errors to BusError. After an error the next call reconnects."""
-        with self._lock, asking(self._client, self.name, self.close):
+        with self._lock, as_bus_errors(self._client, self.name, self.close):
             yield
 
-    def _prepare(self, boards: Mapping[str, tuple[int, Sought]], bounds: Bounds, is_new: bool) -> Connection:
+    def _prepare(self, boards: Mapping[str, tuple[int, Sought]], bounds: RoundLimits, is_new: bool) -> Connection:
         """Select these boards for reading, and return the connection.
 
         Args:
@@ -272,10 +284,10 @@ class BoardReader:
             self._choose(self._link)
         return self._link
 
-    def _board(self, key: str, peer: int, sought: Sought) -> Board:
+    def _board(self, key: str, peer: int, sought: Sought) -> BoardCursor:
         board = self._boards.get(key.encode())
         if board is None:
-            return Board(key, peer, sought, self._authenticator, self._watch)
+            return BoardCursor(key, peer, sought, self._authenticator, self._watch)
         board.seek(sought)
         return board
 
@@ -296,7 +308,7 @@ class BoardReader:
             if round is not None and round != board.round:
                 board.begin(round)
 
-    def _ask(self, link: Connection, bounds: Bounds, timeout_s: float) -> None:
+    def _ask(self, link: Connection, bounds: RoundLimits, timeout_s: float) -> None:
         """Send an XREAD that blocks for up to `timeout_s`."""
         count = max(2, REPLY_BYTES // bounds.entry_bytes)
         block = (b"BLOCK", b"%d" % max(1, int(1000 * min(timeout_s, BLOCK_S)))) if timeout_s > 0 else ()
@@ -304,7 +316,7 @@ class BoardReader:
         link.send_small(command(b"XREAD", b"COUNT", b"%d" % count, *block, b"STREAMS", *self._boards, *cursors))
         self._is_asked = True
 
-    def _read(self, link: Connection, bounds: Bounds) -> tuple[dict[int, Posted], bool]:
+    def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, Posted], bool]:
         """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
         found: dict[int, Posted] = {}
         answer = answer_of(link)

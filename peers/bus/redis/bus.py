@@ -23,17 +23,17 @@ from typing import Any
 
 import redis
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.board import MAX_ENTRIES, Board, BoardReader, Bounds
-from peers.bus.redis.cipher import Watch
-from peers.bus.redis.client import REPLY_BYTES, Reader, asking, connect_all, disconnect, make_client
+from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLimits
+from peers.bus.redis.cipher import ReplayDetector
+from peers.bus.redis.client import REPLY_BYTES, Reader, as_bus_errors, connect_all, disconnect, make_client
 from peers.bus.redis.fetch import fetch
 from peers.bus.redis.keys import Keys
+from peers.bus.redis.misplaced import MisplacedWorkers, client_name
 from peers.bus.redis.notices import Notices
 from peers.bus.redis.own_lease import OwnLease
 from peers.bus.redis.own_node import OwnNode
-from peers.bus.redis.sightings import Sightings, client_name
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
@@ -81,7 +81,9 @@ class RedisBus:
         later: Sequence[int] = (),
         needs_all: bool = True,
     ):
-        self.worker, self.incarnation, self.may_take_over = worker, incarnation, may_take_over
+        self.worker = worker
+        self.incarnation = incarnation
+        self.may_take_over = may_take_over
         self._keys, access = Keys(run), access or Access()
         self._authenticator = Authenticator(run_key, self._keys, log)
         own = RedisUrl.of(urls[worker])
@@ -115,7 +117,7 @@ class RedisBus:
         except BaseException:
             disconnect(client)
             raise
-        self._sightings = Sightings(
+        self._sightings = MisplacedWorkers(
             self._keys, worker, incarnation, {k: RedisUrl.of(url).place for k, url in enumerate(urls)}, run_key
         )
         # This worker's own node comes first.
@@ -141,7 +143,7 @@ class RedisBus:
         self.release = self._lease.release
         self._notices = Notices(self._authenticator, log)
 
-        self._read_busy = Busy()
+        self._read_busy = BusyTimer()
         self._readers = [
             Reader(client, str(RedisUrl.of(url)), self._read_busy, self._authenticator)
             for client, url in zip(clients, by_url, strict=True)
@@ -155,11 +157,12 @@ class RedisBus:
             BoardReader(reader.client, reader.name, self._read_busy, self._authenticator) for reader in self._readers
         ]
         self._boards_of = {peer: self._boards[k] for k, group in enumerate(self.servers) for peer in group}
-        self._bounds = Bounds(MAX_ENTRIES, REPLY_BYTES)
+        self._bounds = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
         # Bytes received through redis-py: states, and the rounds of `fetch`.
-        self._fetched_bytes, self._counting = 0, threading.Lock()
+        self._fetched_bytes = 0
+        self._counting = threading.Lock()
 
     @property
     def here(self) -> Collection[int]:
@@ -197,7 +200,7 @@ class RedisBus:
     def configure(
         self, max_entries: int, entry_bytes: int, least_entries: int | None = None, round_entries: int | None = None
     ) -> None:
-        self._bounds = Bounds(round_entries or MAX_ENTRIES, max(1, entry_bytes))
+        self._bounds = RoundLimits(round_entries or MAX_ENTRIES, max(1, entry_bytes))
         self._writer.configure(max_entries, min(max_entries, least_entries or max_entries))
 
     def refused(self) -> dict[str, int]:
@@ -213,7 +216,8 @@ class RedisBus:
         return self._sightings.lines(self._nodes, self._may_look, missing)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
-        out, direct = self._keys.out(peer, incarnation), self._keys.direct(peer, incarnation, self.worker)
+        out = self._keys.out(peer, incarnation)
+        direct = self._keys.direct(peer, incarnation, self.worker)
         self._reader_of[peer].follow(peer, incarnation, after, out, direct)
 
     def holds(self, peer: int, incarnation: str, after: int) -> bool:
@@ -229,7 +233,7 @@ class RedisBus:
 
         values: dict[int, Any] = {}
         for (client, name), keys in by_node.items():
-            with contextlib.suppress(BusError), asking(client, name):
+            with contextlib.suppress(BusError), as_bus_errors(client, name):
                 values.update(zip(keys, client.mget(list(keys.values())), strict=True))
 
         notes = {}
@@ -242,7 +246,7 @@ class RedisBus:
 
     def last(self, peer: int) -> str:
         client, name = self._node_of[peer]
-        with asking(client, name):
+        with as_bus_errors(client, name):
             value: Any = client.get(self._keys.incarnation(peer)) or b""
         return str(value.decode(errors="replace").partition(" ")[0])
 
@@ -261,8 +265,8 @@ class RedisBus:
 
     def fetch(self, peer: int, sought: Sought, most_bytes: int) -> Posted | None:
         key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
-        board = Board(key, peer, sought, self._authenticator, Watch())
-        with asking(client, name):
+        board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
+        with as_bus_errors(client, name):
             posted = fetch(client, key, board, most_bytes, max(1, REPLY_BYTES // self._bounds.entry_bytes))
         with self._counting:
             self._fetched_bytes += board.round_bytes
@@ -279,7 +283,7 @@ class RedisBus:
         group = self.servers[server] if peers is None else tuple(peers)
         reader = self._readers[server]
         keys = [key for peer in group for key in (self._keys.lease(peer), self._keys.notice(peer))]
-        with asking(reader.client, reader.name):
+        with as_bus_errors(reader.client, reader.name):
             values = dict(zip(keys, reader.client.mget(keys), strict=True))
         leases = {peer: self._authenticator.open_lease(peer, values[self._keys.lease(peer)]) for peer in group}
         for peer, lease in leases.items():
@@ -290,8 +294,9 @@ class RedisBus:
         return leases
 
     def get_state(self, peer: int, incarnation: str, names: Sequence[str]) -> dict[str, bytes]:
-        key, reader = self._keys.state(peer, incarnation), self._reader_of[peer]
-        with asking(reader.client, reader.name):
+        key = self._keys.state(peer, incarnation)
+        reader = self._reader_of[peer]
+        with as_bus_errors(reader.client, reader.name):
             values = reader.client.hmget(key, list(names))
         there = {name: value for name, value in zip(names, values, strict=True) if value is not None}
         found = self._authenticator.open_fields(peer, key, there)

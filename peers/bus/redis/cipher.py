@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from peers.types import Buffer
 
 NONCE_BYTES, TAG_BYTES = 12, 16
-# How many recent entries a `Watch` remembers.
+# How many recent entries a `ReplayDetector` remembers.
 REMEMBERED = 4096
 
 _NUMBER = struct.Struct(">Q")
@@ -52,7 +52,8 @@ class Cipher:
         Args:
             number: the entry's number in its stream, below 2**64.
         """
-        count, place = next(self._counts), _NUMBER.pack(number)
+        count = next(self._counts)
+        place = _NUMBER.pack(number)
         return (
             self._cipher.encrypt(_NONCE.pack(count, _HEADER), header, place),
             self._cipher.encrypt(_NONCE.pack(count, _PAYLOAD), payload, place),
@@ -84,7 +85,7 @@ class Cipher:
             return None
 
 
-class Watch:
+class ReplayDetector:
     """Decrypts the entries of one reader, and detects replays of entries that it has seen."""
 
     def __init__(self) -> None:
@@ -94,7 +95,8 @@ class Watch:
         self, cipher: Cipher, number: int, header: Buffer, payload: Buffer, count: Buffer
     ) -> tuple[bytes, bytes] | str:
         """Return the decrypted header and payload, or the reason for rejection: `replayed` or `mac`."""
-        mark, opened = bytes(payload[-TAG_BYTES:]), cipher.open_entry(number, header, payload, count)
+        mark = bytes(payload[-TAG_BYTES:])
+        opened = cipher.open_entry(number, header, payload, count)
         if opened is not None:
             self._seen[mark] = cipher, number
             if len(self._seen) > REMEMBERED:

@@ -17,14 +17,14 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.cipher import Cipher, Watch
-from peers.bus.redis.complaints import NONSENSE, Cause, bus_error, cause_of
+from peers.bus.redis.cipher import Cipher, ReplayDetector
+from peers.bus.redis.complaints import PARSE_ERRORS, Cause, bus_error, cause_of
 from peers.bus.redis.resp import Connection, ReplyError, bulks
 from peers.bus.redis.tls import Access, TlsLink
 from peers.bus.redis.url import RedisUrl, no_url
-from peers.errors import BusError, SetupError, UnreachableError, UnseenError
+from peers.errors import BusError, NotReportedError, SetupError, UnreachableError
 from peers.types import Buffer, Entry
 from peers.vectors.pool import POOL
 
@@ -84,7 +84,8 @@ def connect_all(
             clients.append(make_client(url, access))
             if not access.tls(url).verifies:
                 log(f"ssl_cert_reqs: the certificate of {RedisUrl.of(url)} is not checked; any server could pose as it")
-        waiting, logged = dict(zip(urls, clients, strict=True)), set[str]()
+        waiting = dict(zip(urls, clients, strict=True))
+        logged = set[str]()
         while True:
             causes: dict[str, Cause] = {}
             for url, client in list(waiting.items()):
@@ -100,7 +101,7 @@ def connect_all(
                     raise no_url(url) from None
                 del waiting[url]
                 if name:
-                    _introduce(client, name)
+                    _set_client_name(client, name)
                 try:
                     admit(url, client)
                 except SetupError as error:
@@ -117,8 +118,8 @@ def connect_all(
                 url, cause = next(iter(causes.items()))
                 raise UnreachableError(str(RedisUrl.of(url)), cause.seen, cause.fix, timeout_s, cause.code) from None
             for url in causes.keys() - logged:
-                patience = f"for {timeout_s:g} s" if timeout_s < LONG_S else "until it does"
-                log(f"no Redis answers at {RedisUrl.of(url)} yet ({causes[url].seen}); trying {patience}")
+                duration = f"for {timeout_s:g} s" if timeout_s < LONG_S else "until it does"
+                log(f"no Redis answers at {RedisUrl.of(url)} yet ({causes[url].seen}); trying {duration}")
                 logged.add(url)
             time.sleep(min(0.2, max(0.0, deadline - time.monotonic())))
     except BaseException:
@@ -127,7 +128,7 @@ def connect_all(
         raise
 
 
-def _introduce(client: redis.Redis, name: str) -> None:
+def _set_client_name(client: redis.Redis, name: str) -> None:
     """Name all present and future connections of a client, if its ACL user may run CLIENT."""
     with contextlib.suppress(redis.RedisError):
         client.client_setname(name)
@@ -160,7 +161,7 @@ def disconnect(client: redis.Redis) -> None:
 
 
 @contextlib.contextmanager
-def asking(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda: None) -> Iterator[None]:
+def as_bus_errors(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Convert failures of commands to the server `name` into BusError. The next command reconnects.
 
     Args:
@@ -168,14 +169,14 @@ def asking(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda:
     """
     try:
         yield
-    except (OSError, redis.RedisError, *NONSENSE) as error:
+    except (OSError, redis.RedisError, *PARSE_ERRORS) as error:
         hang_up()
-        if not isinstance(error, NONSENSE):
-            connect_anew(client)
+        if not isinstance(error, PARSE_ERRORS):
+            drop_idle_connections(client)
         raise bus_error(f"Redis at {name}", error) from None
 
 
-def connect_anew(client: redis.Redis) -> None:
+def drop_idle_connections(client: redis.Redis) -> None:
     """Drop the idle connections, because after a failover the host name resolves to another server."""
     client.connection_pool.disconnect(inuse_connections=False)
 
@@ -193,7 +194,7 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
         found = dict(zip(words[::2], words[1::2], strict=True))
         return found["server"], found["version"]
     except (redis.RedisError, KeyError) as error:
-        raise UnseenError(f"Redis at {RedisUrl.of(url)} does not report its version: {error}") from None
+        raise NotReportedError(f"Redis at {RedisUrl.of(url)} does not report its version: {error}") from None
     finally:
         client.close()
 
@@ -202,7 +203,7 @@ def _word(value: Any) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-def open_link(client: redis.Redis, buffer_bytes: int, busy: Busy | None = None) -> Connection:
+def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = None) -> Connection:
     """Open a raw RESP connection with the client's address, credentials and socket options.
 
     Raises:
@@ -219,7 +220,7 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: Busy | None = None) 
     return Connection(link, buffer_bytes, busy)
 
 
-def open_reading_link(client: redis.Redis, entry_bytes: int, busy: Busy) -> Connection:
+def open_reading_link(client: redis.Redis, entry_bytes: int, busy: BusyTimer) -> Connection:
     """Like `open_link`, with a buffer sized for a reply of entries of `entry_bytes`."""
     room = max(64 * 1024, min(2 * REPLY_BYTES, 8 * entry_bytes), entry_bytes + 64 * 1024)
     return open_link(client, room, busy)
@@ -246,10 +247,14 @@ def _text(value: Buffer) -> bytes:
 def read_fields(fields: list[Any]) -> tuple[Buffer, Buffer, Buffer]:
     """Return an entry's header, payload and nonce counter, empty if missing. Raises ValueError, TypeError."""
     if len(fields) == 4 and fields[0] == b"h" and fields[2] == b"d":
-        header, payload, count = fields[1], fields[3], b""
+        header = fields[1]
+        payload = fields[3]
+        count = b""
     else:
         values = dict(zip(map(_text, fields[::2]), fields[1::2], strict=True))
-        header, payload, count = values.get(b"h", b""), values.get(b"d", b""), values.get(b"s", b"")
+        header = values.get(b"h", b"")
+        payload = values.get(b"d", b"")
+        count = values.get(b"s", b"")
     if not isinstance(header, _BUFFERS) or not isinstance(payload, _BUFFERS):
         raise TypeError("the header and payload of an entry must be bytes")
     return header, payload, count
@@ -260,7 +265,7 @@ def number_of(item_id: Any) -> int:
     return int(item_id.partition(b"-")[0])
 
 
-class _Stream:
+class _FollowedStream:
     """One followed stream: its sender and the read position.
 
     Attributes:
@@ -273,7 +278,10 @@ class _Stream:
     __slots__ = ("after", "cursor", "incarnation", "is_direct", "peer", "read", "cipher")
 
     def __init__(self, peer: int, incarnation: str, is_direct: bool, after: int, cipher: Cipher | None):
-        self.peer, self.incarnation, self.is_direct, self.cipher = peer, incarnation, is_direct, cipher
+        self.peer = peer
+        self.incarnation = incarnation
+        self.is_direct = is_direct
+        self.cipher = cipher
         self.after = after
         self.move(b"%d-0" % after)
 
@@ -301,26 +309,30 @@ class Reader:
         received_bytes: payload and header bytes so far.
     """
 
-    def __init__(self, client: redis.Redis, name: str, busy: Busy, authenticator: Authenticator):
-        self.client, self.name = client, name
+    def __init__(self, client: redis.Redis, name: str, busy: BusyTimer, authenticator: Authenticator):
+        self.client = client
+        self.name = name
         self.received_bytes = 0
-        self._authenticator, self._watch = authenticator, Watch()
+        self._authenticator = authenticator
+        self._watch = ReplayDetector()
         self._busy = busy
         self._reading, self._changing = threading.Lock(), threading.Lock()
         self._followed = threading.Event()
         # By key. `follow` replaces the dict, so its identity shows whether a pending reply is outdated.
-        self._streams: dict[bytes, _Stream] = {}
+        self._streams: dict[bytes, _FollowedStream] = {}
         self._link: Connection | None = None
         # The streams of the pending request, and the cached request without its cursors.
-        self._asked: dict[bytes, _Stream] | None = None
-        self._question: tuple[object, bytes] = (None, b"")
+        self._asked: dict[bytes, _FollowedStream] | None = None
+        self._request: tuple[object, bytes] = (None, b"")
 
     def follow(self, peer: int, incarnation: str, after: int, out: str, direct: str) -> None:
         """Follow a peer's outbox after entry `after`, and its direct stream. Replaces the peer's earlier streams."""
         with self._changing:
             others = {key: stream for key, stream in self._streams.items() if stream.peer != peer}
             for key, is_direct, first in ((out, False, after), (direct, True, 0)):
-                others[key.encode()] = _Stream(peer, incarnation, is_direct, first, self._authenticator.cipher(key))
+                others[key.encode()] = _FollowedStream(
+                    peer, incarnation, is_direct, first, self._authenticator.cipher(key)
+                )
             self._streams = others
         self._followed.set()
 
@@ -335,7 +347,7 @@ class Reader:
 
     def newest(self, key: str) -> int:
         """The number of a stream's newest entry; 0 if there is none. Raises BusError."""
-        with asking(self.client, self.name):
+        with as_bus_errors(self.client, self.name):
             last = self.client.xrevrange(key, count=1)
         return number_of(last[0][0]) if last else 0
 
@@ -350,7 +362,7 @@ class Reader:
             self._followed.clear()
             return []
         timeout_ms = max(1, int(min(timeout_s, BLOCK_S) * 1000))
-        with self._reading, asking(self.client, self.name, self._hang_up):
+        with self._reading, as_bus_errors(self.client, self.name, self._hang_up):
             streams = self._streams
             if self._asked is not None and self._asked is not streams:
                 # The followed streams have changed, so the pending reply is outdated.
@@ -392,29 +404,34 @@ class Reader:
                     stream.after = entry.sequence - 1
                     stream.move(b"%d-0" % stream.after)
 
-    def _ask(self, streams: dict[bytes, _Stream], timeout_ms: int, entry_bytes: int) -> Connection:
+    def _ask(self, streams: dict[bytes, _FollowedStream], timeout_ms: int, entry_bytes: int) -> Connection:
         """Send XREAD for the entries after the cursors, and return the connection."""
         if self._link is None:
             self._link = open_reading_link(self.client, entry_bytes, self._busy)
         # The request is the same each time, except for the cursors.
         what = (streams, timeout_ms, entry_bytes)
-        if self._question[0] != what:
+        if self._request[0] != what:
             # Of the two streams of a peer only its outbox has large entries.
             count = max(1, REPLY_BYTES // (entry_bytes * max(1, len(streams) // 2)))
             words = (b"XREAD", b"COUNT", b"%d" % count, b"BLOCK", b"%d" % timeout_ms, b"STREAMS", *streams)
-            self._question = what, b"*%d\r\n" % (len(words) + len(streams)) + bulks(*words)
-        self._link.send_small(self._question[1] + b"".join([stream.cursor for stream in streams.values()]))
+            self._request = what, b"*%d\r\n" % (len(words) + len(streams)) + bulks(*words)
+        self._link.send_small(self._request[1] + b"".join([stream.cursor for stream in streams.values()]))
         self._asked = streams
         return self._link
 
-    def _take(self, stream: _Stream, key: bytes, items: list[Any]) -> tuple[_Stream, list[Entry], int, Buffer]:
+    def _take(
+        self, stream: _FollowedStream, key: bytes, items: list[Any]
+    ) -> tuple[_FollowedStream, list[Entry], int, Buffer]:
         """Return the stream, its accepted entries, the last accepted number, and the last ID received.
 
         Raises:
             ValueError, TypeError: the items are not a valid Redis reply.
             redis.RedisError: a gap could not be checked.
         """
-        entries, after, item_id, before = [], stream.after, b"", stream.read
+        entries = []
+        after = stream.after
+        item_id = b""
+        before = stream.read
         peer, incarnation, is_direct, cipher = stream.peer, stream.incarnation, stream.is_direct, stream.cipher
         for item_id, fields in items:
             number, _, rest = _text(item_id).partition(b"-")
@@ -423,7 +440,7 @@ class Reader:
                 raise ValueError("invalid stream ID")
             header, payload, count = read_fields(fields)
             if sequence != before + 1:
-                self._look_into(key, before, sequence)
+                self._verify_gap(key, before, sequence)
                 if sequence == before and cipher is None and rest == b"0":
                     # With a run key the entry is rejected below, and reading continues with the next one.
                     raise ValueError("duplicate sequence number in a stream")
@@ -440,7 +457,7 @@ class Reader:
             after = sequence
         return stream, entries, after, item_id
 
-    def _look_into(self, key: bytes, before: int, sequence: int) -> None:
+    def _verify_gap(self, key: bytes, before: int, sequence: int) -> None:
         """Verify with the server that a gap in the sequence numbers is real, because no checksum covers them.
 
         A number corrupted in transit would make the reader skip entries, or wait forever.

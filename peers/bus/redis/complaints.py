@@ -44,12 +44,12 @@ _CODES: dict[type, str] = {
     redis.exceptions.ExecAbortError: "EXECABORT",
 }
 # The exceptions that parsing an invalid reply can raise.
-NONSENSE = (ValueError, TypeError, KeyError, IndexError, AttributeError)
+PARSE_ERRORS = (ValueError, TypeError, KeyError, IndexError, AttributeError)
 
 # The common prefix of the names of all study CAs.
 OUR_ISSUERS = "CN=degan "
 
-LOOK_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 # Two line endings, so that an HTTP server replies too.
 _ASKED = b"PING\r\n\r\n"
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
@@ -258,15 +258,15 @@ def quote(error: BaseException | str) -> str:
     return printable(text, MOST_CHARACTERS) or type(error).__name__
 
 
-def complaint_of(error: BaseException | str) -> Cause | None:
+def known_cause(error: BaseException | str) -> Cause | None:
     """Return the cause of a server's error, or None if it is not in `COMPLAINTS`."""
     words = quote(error)
     return next((cause.worded() for pattern, cause in COMPLAINTS.items() if re.search(pattern, words)), None)
 
 
-def may_pass_in_a_run(error: redis.RedisError) -> bool:
+def is_retryable(error: redis.RedisError) -> bool:
     """Whether to retry after this error from a server that has already served this worker."""
-    known = complaint_of(error)
+    known = known_cause(error)
     if known is not None:
         return not known.is_final
     return isinstance(error, redis.ConnectionError | redis.TimeoutError)
@@ -274,21 +274,21 @@ def may_pass_in_a_run(error: redis.RedisError) -> bool:
 
 def explained(error: BaseException | str) -> str:
     """Return the server's error text, followed by its cause and fix if they are known."""
-    if isinstance(error, NONSENSE):
+    if isinstance(error, PARSE_ERRORS):
         return f"its reply is not valid Redis ({type(error).__name__})"
-    known, words = complaint_of(error), quote(error)
+    known, words = known_cause(error), quote(error)
     return words if known is None else f"{words.rstrip('.')}: {known.seen}; {known.fix}"
 
 
 def bus_error(what: str, error: BaseException) -> BusError:
     """The error for a failed command, with the code of its cause where that is known."""
-    known = complaint_of(error)
+    known = known_cause(error)
     return BusError(f"{what}: {explained(error)}", known.code if known else None)
 
 
 def cause_of(error: BaseException, url: str, access: Access) -> Cause:
     """Diagnose a failed connection. Probes the port if the error does not show the cause."""
-    known = complaint_of(error)
+    known = known_cause(error)
     if known is not None:
         return known._replace(seen=f"{known.seen} ({printable(quote(error), 80).rstrip('.')})")
     if isinstance(error, redis.ResponseError | redis.AuthenticationError):
@@ -332,7 +332,9 @@ def _inspection(url: RedisUrl, access: Access) -> Cause | None:
 
     try:
         # Use a separate Route, because an unverified connection must not decide which route is preferred.
-        with Route(host, port).open(lambda: socket.create_connection((host, port), LOOK_S), secure, LOOK_S) as link:
+        with Route(host, port).open(
+            lambda: socket.create_connection((host, port), PROBE_TIMEOUT_S), secure, PROBE_TIMEOUT_S
+        ) as link:
             issuer = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"").issuer.rfc4514_string()
     except (OSError, ValueError):
         return None
@@ -364,7 +366,7 @@ def _chain(error: BaseException) -> list[BaseException]:
 def _cause_at(url: RedisUrl) -> Cause | None:
     """Diagnose by probing the port. Returns None if a Redis responds, or if the probe is inconclusive."""
     where = url.place.host, url.place.port
-    words = _first_words(where)
+    words = _probe_port(where)
     if words is None:
         seen = "the TLS handshake timed out" if url.is_tls else "the server accepted the connection but does not answer"
         return Cause(seen, "check that Redis listens on that port and is not frozen", may_pass=True)
@@ -377,7 +379,7 @@ def _cause_at(url: RedisUrl) -> Cause | None:
         return Cause("it expects TLS", filled("write rediss:// in {urls}, and name the files in {access}"))
     if url.is_tls and words.startswith((b"+PONG", b"-NOAUTH")):
         return _NO_TLS.worded()
-    if words.startswith(b"-") and (known := complaint_of(printable(words[1:]))) is not None:
+    if words.startswith(b"-") and (known := known_cause(printable(words[1:]))) is not None:
         return known._replace(seen=f"{known.seen} ({printable(words[1:], 80)})")
     if words and not words.startswith((b"+", b"-")):
         return Cause(
@@ -386,10 +388,10 @@ def _cause_at(url: RedisUrl) -> Cause | None:
     return None
 
 
-def _first_words(where: tuple[str, int]) -> bytes | None:
+def _probe_port(where: tuple[str, int]) -> bytes | None:
     """Return the first bytes of the port's reply to a PING, or None on a timeout."""
     try:
-        with socket.create_connection(where, LOOK_S) as plain:
+        with socket.create_connection(where, PROBE_TIMEOUT_S) as plain:
             with contextlib.suppress(OSError):
                 plain.sendall(_ASKED)
             return plain.recv(1024)
@@ -401,9 +403,10 @@ def _first_words(where: tuple[str, int]) -> bytes | None:
 
 def _speaks_tls(where: tuple[str, int]) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     try:
-        with socket.create_connection(where, LOOK_S) as plain, context.wrap_socket(plain):
+        with socket.create_connection(where, PROBE_TIMEOUT_S) as plain, context.wrap_socket(plain):
             return True
     except ssl.SSLEOFError:
         return False

@@ -10,11 +10,11 @@ from typing import Any
 
 import redis
 
-from peers.bus.redis.board import MAX_ENTRIES, Board, Bounds, newest_round, place_of
+from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, RoundLimits, newest_round, place_of
 from peers.types import Posted
 
 
-def fetch(client: redis.Redis, key: str, board: Board, most_bytes: int, piece: int) -> Posted | None:
+def fetch(client: redis.Redis, key: str, board: BoardCursor, most_bytes: int, piece: int) -> Posted | None:
     """Return the latest complete round in the requested range, or None. See `peers.bus.door.Bus.fetch`.
 
     Args:
@@ -35,7 +35,8 @@ def fetch(client: redis.Redis, key: str, board: Board, most_bytes: int, piece: i
     if round is None:
         return None
     board.begin(round)
-    bounds, first = Bounds(MAX_ENTRIES, most_bytes, most_bytes), 1
+    bounds = RoundLimits(MAX_ENTRIES, most_bytes, most_bytes)
+    first = 1
     while True:
         items: Any = client.xrange(key, b"%d-%d" % (round, first), b"%d" % round, count=piece)
         for item_id, fields in items:

@@ -39,7 +39,8 @@ class Macs:
 
     def opened(self, value: bytes) -> bytes | None:
         """Verify and strip the MAC; None if it is invalid."""
-        mac, inner = value[len(MARK) : len(MARK) + MAC_BYTES], memoryview(value)[len(MARK) + MAC_BYTES :]
+        mac = value[len(MARK) : len(MARK) + MAC_BYTES]
+        inner = memoryview(value)[len(MARK) + MAC_BYTES :]
         if not value.startswith(MARK) or not hmac.compare_digest(self._of(inner), mac):
             return None
         return bytes(inner)

@@ -31,7 +31,9 @@ class Notices:
     """
 
     def __init__(self, authenticator: Authenticator, log: Callable[[str], None], now: Callable[[], float] = time.time):
-        self._authenticator, self._log, self._now = authenticator, log, now
+        self._authenticator = authenticator
+        self._log = log
+        self._now = now
         self._logged: dict[int, Any] = {}
         self.present: frozenset[int] = frozenset()
         self._beats: dict[int, int] = {}

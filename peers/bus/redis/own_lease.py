@@ -9,7 +9,7 @@ from typing import Any
 import redis
 
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.client import connect_anew
+from peers.bus.redis.client import drop_idle_connections
 from peers.bus.redis.keys import KEEP_S, Keys
 from peers.bus.redis.notices import NOTICE_S
 from peers.bus.redis.own_node import OwnNode
@@ -49,13 +49,19 @@ class OwnLease:
     ):
         self.is_asked_to_stop = False
         self.host: str | None = None
-        self._node, self._writer, self._keys = node, writer, keys
-        self._worker, self._incarnation, self._peers = node.worker, incarnation, peers
+        self._node = node
+        self._writer = writer
+        self._keys = keys
+        self._worker = node.worker
+        self._incarnation = incarnation
+        self._peers = peers
         self._authenticator = authenticator
         self._news = b""
 
     def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
-        key, value, ttl_ms = self._keys.lease(self._worker), self._authenticator.mac_lease(lease), int(ttl_s * 1000)
+        key = self._keys.lease(self._worker)
+        value = self._authenticator.mac_lease(lease)
+        ttl_ms = int(ttl_s * 1000)
 
         def take(pipeline: redis.client.Pipeline) -> Lease | None:
             old = self._authenticator.open_lease(self._worker, pipeline.get(key))
@@ -78,14 +84,16 @@ class OwnLease:
             old: Lease | None = transaction(take, key, value_from_callable=True)
             return old
 
-        old = self._node.insist(claim, "claim its number")
+        old = self._node.with_retries(claim, "claim its number")
         self.host = lease.host
-        self._node.insist(lambda: self._let_go_of_last_incarnation(ttl_s), "claim its number")
+        self._node.with_retries(lambda: self._expire_previous_incarnation(ttl_s), "claim its number")
         return old
 
-    def _let_go_of_last_incarnation(self, ttl_s: float) -> None:
+    def _expire_previous_incarnation(self, ttl_s: float) -> None:
         """Shorten the TTL of the previous incarnation's keys: peers replay and join only from the current one."""
-        keys, me, key = self._keys, self._worker, self._keys.incarnation(self._worker)
+        keys = self._keys
+        me = self._worker
+        key = self._keys.incarnation(self._worker)
         value: Any = self._node.client.get(key) or b""
         last, *boards = value.decode(errors="replace").split(" ")
         pipeline = self._node.client.pipeline(transaction=False)
@@ -120,7 +128,7 @@ class OwnLease:
                 pipeline.expire(name, seconds)
             pipeline.execute()
         except redis.RedisError as error:
-            connect_anew(self._node.client)
+            drop_idle_connections(self._node.client)
             raise self._node.failed("cannot renew the lease", error) from None
         return "restored" if old is None else "held"
 

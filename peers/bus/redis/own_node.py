@@ -12,8 +12,8 @@ from typing import TypeVar
 import redis
 
 from peers.bus.outage import Outage
-from peers.bus.redis.client import connect_anew, disconnect
-from peers.bus.redis.complaints import bus_error, complaint_of, explained, may_pass_in_a_run, quote
+from peers.bus.redis.client import disconnect, drop_idle_connections
+from peers.bus.redis.complaints import bus_error, explained, is_retryable, known_cause, quote
 from peers.errors import BusError, UnreachableError
 
 # The error codes for out of memory and out of disk space.
@@ -29,8 +29,8 @@ class OwnNode:
         client: a connected client.
         address: the server's address, for error messages.
         worker: this worker's number, for error messages.
-        patience_s: how long to retry an unreachable server.
-        full_patience_s: how long to retry a full server.
+        timeout_s: how long to retry an unreachable server.
+        full_timeout_s: how long to retry a full server.
         log: receives each log line.
 
     Attributes:
@@ -43,19 +43,23 @@ class OwnNode:
         client: redis.Redis,
         address: str,
         worker: int,
-        patience_s: float,
-        full_patience_s: float,
+        timeout_s: float,
+        full_timeout_s: float,
         log: Callable[[str], None],
     ):
-        self.client, self.worker, self.log = client, worker, log
+        self.client = client
+        self.worker = worker
+        self.log = log
         self.retries = 0
         self.make_room: Callable[[], None] = lambda: None
-        self._address, self._patience_s, self._full_patience_s = address, patience_s, full_patience_s
+        self._address = address
+        self._timeout_s = timeout_s
+        self._full_timeout_s = full_timeout_s
         # One per kind of command, because a full Redis refuses some kinds and accepts others.
         self._outages: dict[str, Outage] = {}
         self._closing = threading.Event()
 
-    def insist(self, action: Callable[[], Answer], what: str, is_answered: bool = True) -> Answer:
+    def with_retries(self, action: Callable[[], Answer], what: str, is_answered: bool = True) -> Answer:
         """Run `action`, retrying with jittered backoff until the timeout while the server is unreachable or full.
 
         Args:
@@ -66,7 +70,8 @@ class OwnNode:
             BusError: the timeout has expired.
             UnreachableError: retrying cannot help.
         """
-        began, delay_s = time.monotonic(), 0.05
+        began = time.monotonic()
+        delay_s = 0.05
         outage = self._outages.get(what)
         if outage is None:
             outage = self._outages.setdefault(what, Outage("own Redis", self.log))
@@ -79,13 +84,13 @@ class OwnNode:
             except redis.RedisError as error:
                 # A full Redis may accept entries again after `make_room`.
                 is_full = quote(error).startswith(FULL)
-                patience_s = self._full_patience_s if is_full else self._patience_s
-                has_time = time.monotonic() - began < patience_s and not self._closing.is_set()
-                if not has_time or not may_pass_in_a_run(error):
+                timeout_s = self._full_timeout_s if is_full else self._timeout_s
+                has_time = time.monotonic() - began < timeout_s and not self._closing.is_set()
+                if not has_time or not is_retryable(error):
                     raise self.failed(f"worker {self.worker} cannot {what} on its own Redis", error) from None
-                connect_anew(self.client)
+                drop_idle_connections(self.client)
                 self.retries += 1
-                outage.fails(f"own Redis fails to {what} ({explained(error)}); trying for {patience_s:g} s")
+                outage.fails(f"own Redis fails to {what} ({explained(error)}); trying for {timeout_s:g} s")
                 if is_full:
                     with contextlib.suppress(redis.RedisError):
                         self.make_room()
@@ -94,7 +99,7 @@ class OwnNode:
 
     def failed(self, what: str, error: redis.RedisError) -> BusError | UnreachableError:
         """Build the error for the user: an UnreachableError if retrying cannot help, otherwise a BusError."""
-        known = complaint_of(error)
+        known = known_cause(error)
         if known is not None and known.is_final:
             return UnreachableError(
                 self._address, f"{known.seen} ({quote(error).rstrip('.')})", known.fix, code=known.code

@@ -31,7 +31,9 @@ class ProxyError(OSError):
 
     def __init__(self, seen: str, fix: str, may_pass: bool = True):
         super().__init__(seen)
-        self.seen, self.fix, self.may_pass = seen, fix, may_pass
+        self.seen = seen
+        self.fix = fix
+        self.may_pass = may_pass
 
 
 @dataclass(frozen=True)
@@ -128,7 +130,8 @@ class Route:
     """
 
     def __init__(self, host: str, port: int):
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self.proxy: Proxy | None = None
         self._was_direct = False
 
@@ -150,7 +153,8 @@ class Route:
 
         def direct() -> ssl.SSLSocket:
             link = secure(connect())
-            self.proxy, self._was_direct = None, True
+            self.proxy = None
+            self._was_direct = True
             return link
 
         def tunnelled() -> ssl.SSLSocket | None:
@@ -167,7 +171,8 @@ class Route:
                     f"the proxy {proxy} opened a tunnel, but the TLS handshake through it failed",
                     "check that the relay is running, and that the proxy allows protocols other than HTTPS",
                 ) from None
-            self.proxy, self._was_direct = proxy, False
+            self.proxy = proxy
+            self._was_direct = False
             return link
 
         errors: dict[object, OSError] = {}

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.complaints import printable
 from peers.types import Buffer
 
@@ -68,10 +68,12 @@ class Replies:
         busy: entered while a reply is arriving, from its first byte to its last.
     """
 
-    def __init__(self, receive_into: Callable[[memoryview, int], int], buffer_bytes: int, busy: Busy | None = None):
+    def __init__(
+        self, receive_into: Callable[[memoryview, int], int], buffer_bytes: int, busy: BusyTimer | None = None
+    ):
         self._receive_into = receive_into
         self._buffer_bytes = buffer_bytes
-        self._busy = busy or Busy()
+        self._busy = busy or BusyTimer()
         self._buffers: list[bytearray] = []
         self._buffer = bytearray()
         self._view = memoryview(self._buffer)
@@ -105,7 +107,8 @@ class Replies:
 
     def _value(self, depth: int) -> Any:
         line = self._line()
-        kind, rest = line[:1], line[1:]
+        kind = line[:1]
+        rest = line[1:]
         if kind == b"$":
             size = self._length(rest, MAX_BULK_BYTES)
             if size < 0:
@@ -185,15 +188,19 @@ class Replies:
 
     def _move(self, size: int) -> None:
         """Switch to a buffer of at least `size` bytes that has no views, and copy the unparsed bytes into it."""
-        count, old = self._end - self._at, self._buffer
+        count = self._end - self._at
+        old = self._buffer
         self._view.release()
         fresh = self._free(size, old if count else None)
         fresh[:count] = old[self._at : self._end]
-        self._buffer, self._view, self._at, self._end = fresh, memoryview(fresh), 0, count
+        self._buffer = fresh
+        self._view = memoryview(fresh)
+        self._at = 0
+        self._end = count
 
     def _free(self, size: int, but: bytearray | None) -> bytearray:
         for buffer in self._buffers:
-            if buffer is not but and len(buffer) >= size and _is_unseen(buffer):
+            if buffer is not but and len(buffer) >= size and _has_no_views(buffer):
                 return buffer
         buffer = bytearray(max(size, self._buffer_bytes))
         self._buffers.append(buffer)
@@ -201,7 +208,7 @@ class Replies:
         return buffer
 
 
-def _is_unseen(buffer: bytearray) -> bool:
+def _has_no_views(buffer: bytearray) -> bool:
     """Whether no view of a buffer is left."""
     try:
         last = buffer.pop()
@@ -211,7 +218,7 @@ def _is_unseen(buffer: bytearray) -> bool:
     return True
 
 
-def _let_the_kernel_wait(connected: socket.socket) -> None:
+def _use_kernel_timeout(connected: socket.socket) -> None:
     """Move the timeout into the kernel. Python's own timeout polls before each call, and rules out MSG_WAITALL."""
     timeout_s = connected.gettimeout()
     if timeout_s:
@@ -235,12 +242,12 @@ class Connection:
         buffer_bytes, busy: as in `Replies`.
     """
 
-    def __init__(self, socket: socket.socket, buffer_bytes: int, busy: Busy | None = None):
+    def __init__(self, socket: socket.socket, buffer_bytes: int, busy: BusyTimer | None = None):
         self._socket = socket
         self._is_plain = type(socket) is _Socket
         if self._is_plain:
             self._timeout_ms = int(1000 * (socket.gettimeout() or 1))
-            _let_the_kernel_wait(socket)
+            _use_kernel_timeout(socket)
             _make_room(socket)
             self._poll = select.poll()
             self._poll.register(socket, select.POLLIN)

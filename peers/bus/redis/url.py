@@ -78,7 +78,8 @@ class RedisUrl:
             port = parts.port or PORT
         except ValueError:
             raise no_url(url) from None
-        options, has_login = dict(parse_qsl(parts.query)), "@" in parts.netloc
+        options = dict(parse_qsl(parts.query))
+        has_login = "@" in parts.netloc
         if parts.scheme == "unix":
             place = Place(unquote(parts.path), 0, _number(options.get("db", "")))
             return RedisUrl(place, is_tls=False, has_login=has_login, far=url, near=url, tls_options={}, bare=url)
@@ -88,7 +89,8 @@ class RedisUrl:
         far = near = url
         bare = _with_options(parts, options) if tls_options else url
         if socket := options.pop("socket", ""):
-            far, near = _with_options(parts, options | tls_options), _by_socket(parts, socket, options)
+            far = _with_options(parts, options | tls_options)
+            near = _by_socket(parts, socket, options)
         return RedisUrl(place, is_tls, has_login, far, near, tls_options, bare)
 
 

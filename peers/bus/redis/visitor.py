@@ -63,7 +63,8 @@ class Visitor:
     """
 
     def __init__(self, run: str, urls: Sequence[str], access: Access | None = None, run_key: bytes | None = None):
-        self._keys, self._access = Keys(run), access or Access()
+        self._keys = Keys(run)
+        self._access = access or Access()
         self._authenticator = Authenticator(run_key, self._keys, lambda line: None)
         self._workers: dict[str, list[int]] = {}
         for worker, url in enumerate(urls):
@@ -79,7 +80,9 @@ class Visitor:
         return [found[worker] for worker in sorted(found)]
 
     def _look_at(self, url: str) -> dict[int, Sight]:
-        client, workers, keys = self._clients[url], self._workers[url], self._keys
+        client = self._clients[url]
+        workers = self._workers[url]
+        keys = self._keys
         try:
             info = client.info("memory")
             kinds = keys.lease, keys.news, keys.report, keys.finished
@@ -123,7 +126,8 @@ class Visitor:
             BusError: no node accepted the request.
         """
         there = {worker: sight.lease for worker, sight in enumerate(self.look()) if sight.lease is not None}
-        asked, refused = list[int](), ""
+        asked = list[int]()
+        refused = ""
         for url, workers in self._workers.items():
             for worker in there.keys() & set(workers):
                 key = self._keys.stop(worker)

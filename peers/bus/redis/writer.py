@@ -13,7 +13,7 @@ from typing import Any
 
 import redis
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import in_round, stamp
 from peers.bus.redis.client import number_of, open_link
@@ -48,8 +48,11 @@ class Writer:
 
     def __init__(self, node: OwnNode, keys: Keys, incarnation: str, authenticator: Authenticator):
         self.sent_bytes = 0
-        self.busy = Busy()
-        self._node, self._keys, self._worker, self._incarnation = node, keys, node.worker, incarnation
+        self.busy = BusyTimer()
+        self._node = node
+        self._keys = keys
+        self._worker = node.worker
+        self._incarnation = incarnation
         self._authenticator = authenticator
         # The connection for vectors, opened at the first append.
         self._appender: Connection | None = None
@@ -74,7 +77,8 @@ class Writer:
 
     def configure(self, max_entries: int, least_entries: int) -> None:
         """Set how many entries a stream retains normally, and when Redis is full."""
-        self._max_entries, self._least_entries = max_entries, least_entries
+        self._max_entries = max_entries
+        self._least_entries = least_entries
 
     def lifetimes(self) -> dict[str, int]:
         """Return the TTL in seconds of every key written so far."""
@@ -88,12 +92,13 @@ class Writer:
         pipeline = self._node.client.pipeline(transaction=False)
         for name in names:
             pipeline.expire(name, self._lifetimes[name])
-        self._node.insist(pipeline.execute, "keep a board")
+        self._node.with_retries(pipeline.execute, "keep a board")
 
     def mark_finished(self, note: bytes, seconds: float) -> None:
-        key, client = self._keys.finished(self._worker), self._node.client
+        key = self._keys.finished(self._worker)
+        client = self._node.client
         if not note:
-            self._node.insist(lambda: client.delete(key), "delete its finish mark")
+            self._node.with_retries(lambda: client.delete(key), "delete its finish mark")
             return
         # The next incarnation expires the listed boards, so the kept ones are left out.
         listed = " ".join((self._incarnation, *(self._posted.keys() - self._lifetimes.keys())))
@@ -103,12 +108,12 @@ class Writer:
             client.set(self._keys.incarnation(self._worker), listed, ex=KEEP_S)
             client.set(key, value, ex=max(KEEP_S, int(seconds)))
 
-        self._node.insist(write, "write its finish mark")
+        self._node.with_retries(write, "write its finish mark")
 
     def leave_report(self, report: bytes, seconds: float) -> None:
         key = self._keys.report(self._worker)
         value = bytes(self._authenticator.encrypt_field(key, "", report))
-        self._node.insist(lambda: self._node.client.set(key, value, ex=int(seconds)), "leave its report")
+        self._node.with_retries(lambda: self._node.client.set(key, value, ex=int(seconds)), "leave its report")
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         self._append_next(self._keys.out(self._worker, self._incarnation), entries)
@@ -122,8 +127,9 @@ class Writer:
             newest = self._posted.get(key)
             if newest is None:
                 # Register the board before writing to it, so that the next incarnation can find it.
-                name, value = self._keys.incarnation(self._worker), self.incarnation_value(key)
-                self._node.insist(lambda: self._node.client.set(name, value, ex=KEEP_S), "publish")
+                name = self._keys.incarnation(self._worker)
+                value = self.incarnation_value(key)
+                self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEEP_S), "publish")
             if newest is None or round > newest:
                 counts = self._counts.setdefault(key, {})
                 self._append(key, _of_round(round, entries, kept, counts), is_new=newest is None, is_round=True)
@@ -136,7 +142,7 @@ class Writer:
             if self._counts.pop(key, None) is not None:
                 self._posted.pop(key, None)
                 self._kept.pop(key, None)
-                self._node.insist(lambda: self._node.client.delete(key), "delete a board")
+                self._node.with_retries(lambda: self._node.client.delete(key), "delete a board")
 
     def _append_next(self, key: str, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         """Append entries with the next numbers of a stream."""
@@ -157,7 +163,9 @@ class Writer:
         Args:
             is_round: whether readers need all entries together. A small round is then written as one transaction.
         """
-        name, cipher, batch = key.encode(), self._authenticator.cipher(key), Batch()
+        name = key.encode()
+        cipher = self._authenticator.cipher(key)
+        batch = CommandBatch()
         try:
             for item_id, number, header, payload, kept in entries:
                 with self._counting:
@@ -167,18 +175,20 @@ class Writer:
                     header, payload, count = cipher.entry(number, header, payload)
                 batch.add_entry(xadd(name, kept, cipher is not None), item_id, header, payload, count)
                 if batch.waiting_bytes >= SEND_BYTES:
-                    self._node.insist(lambda: self._deliver(key, batch, is_last=False), "publish", is_answered=False)
+                    self._node.with_retries(
+                        lambda: self._deliver(key, batch, is_last=False), "publish", is_answered=False
+                    )
             if is_new:
                 batch.add(b"*3\r\n" + bulks(b"EXPIRE", name, b"%d" % KEEP_S), b":1\r\n")
             if is_round and not batch.sent:
                 batch.unite()
-            self._node.insist(lambda: self._deliver(key, batch, is_last=True), "publish")
+            self._node.with_retries(lambda: self._deliver(key, batch, is_last=True), "publish")
         except BaseException:
             # Replies may still be pending.
             self.hang_up()
             raise
 
-    def _deliver(self, key: str, batch: Batch, is_last: bool) -> None:
+    def _deliver(self, key: str, batch: CommandBatch, is_last: bool) -> None:
         """Send the unsent entries, and after the last one wait for the replies. Raises LeaseExpiredError."""
         answers: list[Any] = []
         with self.busy:
@@ -263,14 +273,14 @@ class Writer:
             pipeline.expire(key, KEEP_S)
             pipeline.execute()
 
-        self._node.insist(put, "store its state")
+        self._node.with_retries(put, "store its state")
         with self._counting:
             self.sent_bytes += sum(map(len, fields.values()))
 
     def delete_state(self, names: Sequence[str]) -> None:
         if names:
             key = self._keys.state(self._worker, self._incarnation)
-            self._node.insist(lambda: self._node.client.hdel(key, *names), "delete a shared state")
+            self._node.with_retries(lambda: self._node.client.hdel(key, *names), "delete a shared state")
 
 
 def _of_round(
@@ -300,7 +310,7 @@ def xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
     return b"*%d\r\n" % (11 if is_encrypted else 9) + bulks(b"XADD", name, b"MAXLEN", b"%d" % kept)
 
 
-class Batch:
+class CommandBatch:
     """The encoded commands of one publish call, kept for a retry until all are acknowledged.
 
     Attributes:
@@ -319,7 +329,8 @@ class Batch:
         Args:
             begin: the result of `xadd`.
         """
-        id_text, with_count = bulks(item_id), b"" if count is None else bulks(b"s", count)
+        id_text = bulks(item_id)
+        with_count = b"" if count is None else bulks(b"s", count)
         head = b"%b%b$1\r\nh\r\n$%d\r\n%b\r\n%b$1\r\nd\r\n$%d\r\n"
         self.add(head % (begin, id_text, len(header), header, with_count, len(payload)), id_text, payload, b"\r\n")
 

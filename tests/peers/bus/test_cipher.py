@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.bus.redis.bus import RedisBus
-from peers.bus.redis.cipher import REMEMBERED, Cipher, Watch
+from peers.bus.redis.cipher import REMEMBERED, Cipher, ReplayDetector
 from tests.peers.bus.test_bus import lease, read
 
 KEY, OTHER = bytes(range(32)), bytes(32)
@@ -50,7 +50,7 @@ def test_no_two_entries_have_the_same_nonce():
 
 
 def test_a_watch_knows_a_replay_from_a_forgery_and_forgets_in_time():
-    watch, out, other = Watch(), Cipher(KEY, "degan:r:0:a:out"), Cipher(KEY, "degan:r:0:b:out")
+    watch, out, other = ReplayDetector(), Cipher(KEY, "degan:r:0:a:out"), Cipher(KEY, "degan:r:0:b:out")
     first = out.entry(1, b"h", b"p")
     assert watch.open(out, 2, *first) == "mac", "it has not been seen in its own place"
     assert watch.open(out, 1, *first) == (b"h", b"p")

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis import resp
 from peers.bus.redis.resp import Connection, ProtocolError, Replies, ReplyError, bulks, command
 
@@ -373,7 +373,7 @@ def test_a_command_is_an_array_of_bulk_strings():
 
 def test_busy_is_the_union_over_threads():
     now = [0.0]
-    busy = Busy(lambda: now[0])
+    busy = BusyTimer(lambda: now[0])
     with busy:
         now[0] = 1.0
         with busy:
@@ -393,6 +393,6 @@ def test_waiting_for_a_reply_is_not_busy():
         now[0] += 1.0
         return stream.receive_into(view, needed)
 
-    busy = Busy(lambda: now[0])
+    busy = BusyTimer(lambda: now[0])
     Replies(slowly, 256, busy).read()
     assert busy.total_s == 2.0, "from the first byte, which came after a second, to the last"

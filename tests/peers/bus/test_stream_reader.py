@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
@@ -72,7 +72,7 @@ def reading(monkeypatch):
 
     def new(links, client, macs=None, after=0):
         monkeypatch.setattr("peers.bus.redis.client.open_link", lambda *some: links.pop(0))
-        reader = Reader(client, "host:1", Busy(), macs or authenticator())
+        reader = Reader(client, "host:1", BusyTimer(), macs or authenticator())
         reader.follow(1, "a1", after, OUT, DIRECT)
         return reader
 

@@ -17,14 +17,14 @@ from peers.bus.redis.tls import Access
 from peers.doctor import checks, goodput, traces
 from peers.doctor.checkup import CHECKS, unreachable
 from peers.doctor.findings import FAIL, OK, WARN, Finding
-from peers.doctor.node import Node
-from peers.errors import UnreachableError, UnseenError
+from peers.doctor.node import InspectedNode
+from peers.errors import NotReportedError, UnreachableError
 from tests.support.checkups import findings, visit
 
 MIB = 2**20
 
 
-class Told(Node):
+class Told(InspectedNode):
     """A node whose server gives these answers, by command, and refuses every other command.
 
     Args:
@@ -49,7 +49,7 @@ class Told(Node):
 
     def ask(self, *words: str) -> Any:
         if words[0] not in self._told:
-            raise UnseenError("it does not answer that")
+            raise NotReportedError("it does not answer that")
         answer = self._told[words[0]]
         return answer() if callable(answer) else answer
 
@@ -157,7 +157,7 @@ def test_the_reason_for_no_answer(cause, seen):
         (checks.persistence, with_disk({}, stops="no"), OK),
     ],
 )
-def test_states(check: Callable[[Node], Finding], node: Told, state: str):
+def test_states(check: Callable[[InspectedNode], Finding], node: Told, state: str):
     found = check(node)
     assert found.state == state
     # A failed check has a fix.

@@ -9,7 +9,7 @@ import pytest
 from peers.bus.redis.client import connect, disconnect
 from peers.doctor.checks import packets
 from peers.doctor.findings import FAIL, OK
-from peers.doctor.node import Node
+from peers.doctor.node import InspectedNode
 from tests.support.checkups import findings, listener, only_pong, visit
 
 
@@ -25,7 +25,7 @@ def test_only_small_messages_arrive(answer, state):
         url = f"redis://127.0.0.1:{port}"
         client = connect(url, 0.0)
         stack.callback(disconnect, client)
-        found = packets(Node(client, visit(url)))
+        found = packets(InspectedNode(client, visit(url)))
     assert found.state == state and ("mtu 1280" in found.fix) == (state == FAIL)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import config
 from degan.runtime.on_all.exchange_options import keep_rounds, layout_of, least_rounds, options_of
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.codecs.register import build
 from peers.exchange.auto import AutoParts
 from peers.exchange.bound import Bound
@@ -333,7 +333,7 @@ def test_waiting_time_is_told_from_working_time(monkeypatch):
         rule.collect = clock.after(rule.collect, 2.0)
         return rule
 
-    monkeypatch.setattr("peers.session.roster.Busy", lambda: Busy(clock.monotonic))
+    monkeypatch.setattr("peers.session.roster.BusyTimer", lambda: BusyTimer(clock.monotonic))
     monkeypatch.setattr("peers.exchange.exchange.time", clock)
     monkeypatch.setattr("peers.exchange.exchange.AutoParts", Measured)
     monkeypatch.setattr("peers.exchange.exchange.make_rule", slow_rule)

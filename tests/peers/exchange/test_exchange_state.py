@@ -9,7 +9,7 @@ import pytest
 
 from peers.errors import StalledError
 from peers.exchange.exchange import make_rule
-from peers.exchange.rule import Outgoing
+from peers.exchange.rule import PublishedRounds
 from peers.session.meet import Start
 from peers.types import Slice
 from peers.vectors.buffers import BufferPool
@@ -157,7 +157,7 @@ def test_without_a_bound_a_peer_is_awaited_until_its_goodbye(monkeypatch):
 
 
 def test_the_oldest_remembered_round_goes_without_a_bound():
-    outgoing = Outgoing(3)
+    outgoing = PublishedRounds(3)
     for round in range(1, 6):
         outgoing.add(contribution(0, "", round, Slice(0, 1), np.zeros(1, np.float32)))
     assert [round for round in range(1, 6) if outgoing.get(round)] == [3, 4, 5]

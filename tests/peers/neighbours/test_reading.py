@@ -9,8 +9,8 @@ import pytest
 
 from peers.errors import BusError
 from peers.neighbours.options import Options
-from peers.neighbours.reader import BoardReader
-from peers.neighbours.sides import Sides
+from peers.neighbours.reader import NeighbourReader
+from peers.neighbours.sides import Reachability
 from peers.neighbours.states import States
 from peers.session.decode import Decoder
 from peers.session.roster import Roster
@@ -36,7 +36,7 @@ class Reading:
         door, lease = SimpleNamespace(servers=((1,),), **bus), SimpleNamespace(heard=[1, 1], hear=list)
         decoder = Decoder(layout(), BufferPool())
         more = door, 0, decoder, self.states, 0.0, {1: "a"}, self.lines.append
-        self.reader = BoardReader(self.states, lease, Sides(0, 10.0), [1], *more)
+        self.reader = NeighbourReader(self.states, lease, Reachability(0, 10.0), [1], *more)
 
     def admit(self, incarnation: str) -> None:
         self.roster.admit(1, 0, incarnation, clock=-1)

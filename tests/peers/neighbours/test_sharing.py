@@ -22,13 +22,13 @@ RAW = CODECS["raw"]
 def make(kind: str, worker: int, fraction: float, codec=RAW) -> sharing.Full:
     match kind:
         case "topk":
-            return sharing.TopK(SIZE, codec, fraction)
+            return sharing.TopKSharing(SIZE, codec, fraction)
         case "random":
-            return sharing.Random(SIZE, codec, fraction, 3, worker)
+            return sharing.RandomSharing(SIZE, codec, fraction, 3, worker)
         case "wavelet":
-            return sharing.Wavelet(SIZE, codec, (fraction,), 3, worker)
+            return sharing.WaveletSharing(SIZE, codec, (fraction,), 3, worker)
         case "choco":
-            return sharing.Choco(SIZE, codec, fraction, 1.0 if fraction == 1 else 0.3, worker)
+            return sharing.ChocoSharing(SIZE, codec, fraction, 1.0 if fraction == 1 else 0.3, worker)
     return sharing.Full(SIZE, codec)
 
 

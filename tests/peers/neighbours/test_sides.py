@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from peers.neighbours.sides import Sides
+from peers.neighbours.sides import Reachability
 from peers.session.lease import ENDED
 
 
 def test_the_other_side_of_a_cut_is_named_with_this_one_and_named_again_when_it_is_back():
-    sides = Sides(0, limit_s=10.0)
+    sides = Reachability(0, limit_s=10.0)
     assert sides.note([100, 100, 100, 100], 0.0) is None
     assert sides.note([109, 109, 100, 100], 9.0) is None
     line = sides.note([112, 112, 100, 100], 12.0)
@@ -18,6 +18,6 @@ def test_the_other_side_of_a_cut_is_named_with_this_one_and_named_again_when_it_
 
 
 def test_a_worker_that_has_ended_or_never_came_is_not_silent():
-    sides = Sides(0, limit_s=10.0)
+    sides = Reachability(0, limit_s=10.0)
     sides.note([1, ENDED, 0, 1], 0.0)
     assert sides.note([99, ENDED, 0, 1], 99.0) == "worker 3 has been unreachable for 10 s; reachable workers: 0, 1"

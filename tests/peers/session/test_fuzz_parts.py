@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis import client
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
@@ -247,7 +247,7 @@ streams = st.lists(st.tuples(st.sampled_from([b"out", b"to", b"?"]), st.lists(en
 @example([[2**31, []]], False)
 def test_a_malformed_answer_of_a_redis_is_a_bus_error(answer, has_mac):
     guard = Authenticator(bytes(32) if has_mac else None, Keys("fuzz"), quiet)
-    reader = client.Reader(NoStream(), "host:1", Busy(), guard)
+    reader = client.Reader(NoStream(), "host:1", BusyTimer(), guard)
     reader.follow(1, "a1", 0, "out", "to")
     tracemalloc.start()
     try:

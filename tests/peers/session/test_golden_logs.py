@@ -6,7 +6,7 @@ import msgpack
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from peers.bus.busy import Busy
+from peers.bus.busy import BusyTimer
 from peers.bus.redis import client
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
@@ -270,7 +270,7 @@ class Listening:
 def test_the_next_entries_are_asked_for_in_one_command(monkeypatch):
     link = Listening()
     monkeypatch.setattr(client, "open_link", lambda *_: link)
-    reader = client.Reader(None, "host:1", Busy(), Authenticator(None, Keys("r"), print))
+    reader = client.Reader(None, "host:1", BusyTimer(), Authenticator(None, Keys("r"), print))
     reader.follow(1, "a1", 41, "out1", "to1")
     reader.follow(2, "a2", 0, "out2", "to2")
     assert reader.receive(0.25, 100_000) == []

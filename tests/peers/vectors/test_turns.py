@@ -3,7 +3,7 @@
 import contextlib
 import threading
 
-from peers.vectors.turns import Turns
+from peers.vectors.turns import VectorLock
 
 
 def most_at_once(turns, count=4):
@@ -27,7 +27,7 @@ def most_at_once(turns, count=4):
 
 
 def test_threads_work_together_until_they_take_turns():
-    turns = Turns()
+    turns = VectorLock()
     assert most_at_once(turns) == 4
     turns.begin()
     assert most_at_once(turns) == 1

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.bus.redis.cipher import Cipher, Watch
+from peers.bus.redis.cipher import Cipher, ReplayDetector
 from peers.codecs.register import CODECS
 from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
@@ -173,7 +173,7 @@ def test_chunks_out_of_order_make_no_message(order):
 @counts
 def test_no_spoiled_message_passes_with_the_tag_of_the_genuine_one(count):
     layout = make_layout(PART.size)
-    corpus, watch, cipher = Corpus(layout, "part", PART, 5), Watch(), Cipher(bytes(32), "degan:r:1:a:out")
+    corpus, watch, cipher = Corpus(layout, "part", PART, 5), ReplayDetector(), Cipher(bytes(32), "degan:r:1:a:out")
     found = Counter()
     plain = tuple(map(bytes, corpus.genuine(1)))
     header, payload, counted = cipher.entry(1, *plain)

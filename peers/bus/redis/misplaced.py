@@ -43,7 +43,7 @@ def client_name(run: str, worker: int) -> str:
     return f"degan:{run}:{worker}"
 
 
-class Sightings:
+class MisplacedWorkers:
     """Searches one worker's nodes for misplaced workers.
 
     Args:
@@ -61,7 +61,10 @@ class Sightings:
         places: Mapping[int, Place],
         run_key: bytes | None,
     ):
-        self._keys, self._me, self._incarnation, self._places = keys, worker, incarnation, places
+        self._keys = keys
+        self._me = worker
+        self._incarnation = incarnation
+        self._places = places
         # A separate authenticator, so that this search neither logs nor counts rejections.
         self._authenticator = Authenticator(run_key, keys, lambda line: None)
 
@@ -103,7 +106,8 @@ class Sightings:
                 yield self._keys.run, number, f"worker {number} ({_who(lease)}) is alive on {name}: {other}"
 
     def _runs(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
-        cursor, deadline = 0, time.monotonic() + SCAN_S
+        cursor = 0
+        deadline = time.monotonic() + SCAN_S
         while time.monotonic() < deadline:
             answer: Any = client.scan(cursor, match="degan:*:lease", count=1000)
             cursor, keys = answer
@@ -132,15 +136,18 @@ class Sightings:
                     other.connection_pool.disconnect()
 
     def _clients(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
-        name, mine = str(node), node.database
+        name = str(node)
+        mine = node.database
         for one in client.client_list():
             prefix, _, rest = one["name"].partition(":")
             run, _, number = rest.rpartition(":")
             # A reader from another run may be sharing the nodes legitimately; `_runs` reports those that are waiting.
             if prefix != "degan" or run != self._keys.run or not number.isdecimal():
                 continue
-            worker, host = int(number), one["addr"].rpartition(":")[0]
-            who, database = f"worker {worker}", int(one["db"])
+            worker = int(number)
+            host = one["addr"].rpartition(":")[0]
+            who = f"worker {worker}"
+            database = int(one["db"])
             if worker != self._me and database != mine:
                 line = f"{who} reads database {database} of {name} from {host}"
                 yield run, worker, f"{line}, and this worker writes to database {mine}"
