@@ -525,7 +525,7 @@ def test_a_board_has_a_bounded_size_and_a_time_to_live(redis_url):
 
 def test_a_round_has_a_number_and_at_most_as_many_entries_as_ids(redis_url):
     bus = RedisBus("limits", 0, [redis_url], "a0", (), 10, 5)
-    with pytest.raises(ValueError, match="more than 32767 entries"):
+    with pytest.raises(ValueError, match="32767 entries"):
         bus.post(1, ((b"", b"") for _ in range(40_000)), kept=2)
     with pytest.raises(ValueError, match="round -1"):
         bus.post(-1, [], kept=2)

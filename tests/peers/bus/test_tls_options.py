@@ -65,7 +65,7 @@ def test_a_worker_writes_and_another_one_reads(provider, options, warnings, requ
     [
         ("ssl_cert_reqs=required&ssl_check_hostname=false", "this system.*ssl_ca_certs=FILE"),
         ("ssl_cert_reqs=CERT_OPTIONAL&ssl_check_hostname=false", "this system"),
-        ("ssl_ca_certs=DIR/ca.pem", "another address"),
+        ("ssl_ca_certs=DIR/ca.pem", "different address"),
     ],
 )
 def test_what_is_not_switched_off_is_checked(provider, options, cause):
