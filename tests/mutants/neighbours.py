@@ -41,7 +41,7 @@ MUTANTS = (
     Mutant(
         "a state that came early counts at once",
         STATES,
-        "elif round == self._round + 1 and self._may_read_on(peer):",
+        "elif round == self._round + 1 and self._may_prefetch(peer):",
         "elif False:",
         "tests/peers/neighbours/test_reading.py::"
         "test_the_next_state_is_read_before_this_round_is_over_and_counts_after_it",

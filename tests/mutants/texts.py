@@ -19,8 +19,8 @@ MUTANTS = (
     Mutant(
         "a weight of an edge is a neighbour",
         "peers/vectors/graph_file.py",
-        "        return Listed(edges, True)\n",
-        "        return Listed(_edges(rows, workers, name), False)\n",
+        "        return FileEdges(edges, True)\n",
+        "        return FileEdges(_edges(rows, workers, name), False)\n",
         GRAPH + "test_the_weights_of_edges_are_no_neighbours",
     ),
     Mutant(

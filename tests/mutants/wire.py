@@ -85,8 +85,8 @@ MUTANTS = (
     Mutant(
         "a peer is dropped before its last entries are read",
         "peers/session/reader.py",
-        '                    self._read_on()\n                    self._drop(peer, "its lease has expired")\n',
-        '                    self._drop(peer, "its lease has expired")\n                    self._read_on()\n',
+        '                    self._drain()\n                    self._drop(peer, "its lease has expired")\n',
+        '                    self._drop(peer, "its lease has expired")\n                    self._drain()\n',
         f"{READER}test_a_peer_without_a_lease_is_dropped_once_after_all_its_entries",
     ),
     Mutant(
@@ -120,8 +120,8 @@ MUTANTS = (
     Mutant(
         "a fetched round may have any size",
         "peers/bus/redis/fetch.py",
-        "Bounds(MAX_ENTRIES, most_bytes, most_bytes)",
-        "Bounds(MAX_ENTRIES, most_bytes)",
+        "RoundLimits(MAX_ENTRIES, most_bytes, most_bytes)",
+        "RoundLimits(MAX_ENTRIES, most_bytes)",
         f"{BOARDS}test_a_fetched_round_has_at_most_as_many_bytes_as_the_reader_allows",
     ),
     Mutant(

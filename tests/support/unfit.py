@@ -158,16 +158,16 @@ PROTECTED = b"-DENIED Redis is running in protected mode because protected mode 
 BUFFER = ("--client-output-buffer-limit", "normal", "100kb", "50kb", "5")
 
 KINDS = (
-    Unfit("replica", _replica, "it is a replica", "name its primary"),
+    Unfit("replica", _replica, "read-only replica", "its primary"),
     Unfit("cluster", _cluster, "a node of a Redis Cluster", "cluster-enabled no"),
-    Unfit("sentinel", _sentinel, "a Redis Sentinel", "name the server that it watches"),
+    Unfit("sentinel", _sentinel, "a Redis Sentinel", "SENTINEL get-master-addr-by-name"),
     Unfit("protected mode", lambda: greeter(PROTECTED), "in protected mode", "requirepass"),
     Unfit("password", _server(commands=("CONFIG SET requirepass right",)), "requires a password", "redis://:PASSWORD@"),
     Unfit("TLS", _tls, "it expects TLS", "rediss://"),
     Unfit("SSH", lambda: greeter(b"SSH-2.0-OpenSSH_9.6\r\n"), "an SSH server", "correct the port"),
     # The client that waits for the start of the server is one of the two.
     Unfit("clients", _server("--maxclients", "2"), "maxclients is 2; this run needs", "maxclients"),
-    Unfit("database", _server(end="/99"), "no database of that number", "databases"),
+    Unfit("database", _server(end="/99"), "no database", "databases"),
     Unfit("memory", _server("--maxmemory", "3mb"), "this run needs", "CONFIG SET maxmemory", False),
     Unfit(
         "eviction",

@@ -230,10 +230,10 @@ def test_a_share_of_all_weights_is_the_average_of_all_weights(kind):
 # --- refusals ----------------------------------------------------------------------------------
 
 BAD = {
-    "{kind: regular, degree: 5}": "mode.graph: degree 5 needs at least 6 workers, and there are 5",
+    "{kind: regular, degree: 5}": "mode.graph: degree 5 needs at least 6 workers",
     "{kind: regular, degree: 3}": "mode.graph: 5 workers cannot have 3 neighbours each, because 5 x 3 is odd",
-    "{kind: torus}": "mode.graph: 5 workers form no torus",
-    "{kind: file, path: two-pieces.txt}": "mode.graph: two-pieces.txt is in 2 pieces: 0, 1 | 2, 3, 4",
+    "{kind: torus}": "mode.graph: 5 workers cannot form a torus",
+    "{kind: file, path: two-pieces.txt}": "mode.graph: two-pieces.txt has 2 components: 0, 1 | 2, 3, 4",
     "{kind: file, path: no-graph.txt}": "mode.graph: no-graph.txt",
     "{kind: file, path: missing.txt}": "mode.graph: missing.txt: there is no such file",
 }

@@ -75,7 +75,7 @@ def test_a_node_that_loses_everything_is_joined_again(nodes, tmp_path, mode, vic
     try:
         wait_for(lambda: min(step_of(out, 0), step_of(out, 1)) >= 20, "the run to get going")
         servers.lose(victim)
-        incarnations[victim].until("has lost what this worker had published; the others have continued; rejoining them")
+        incarnations[victim].until("entries that this worker had published; the others have continued; rejoining them")
         incarnations[victim].until("joins at ")
         gate.touch()
         assert [incarnation.end() for incarnation in incarnations] == [0, 0], "".join(
@@ -104,7 +104,7 @@ def test_one_redis_of_all_that_loses_everything_sends_them_back_to_their_checkpo
         servers.lose(0)
         lost.touch()
         for incarnation in incarnations:
-            incarnation.until("has lost what this worker had published")
+            incarnation.until("entries that this worker had published")
         assert [incarnation.end() for incarnation in incarnations] == [0, 0], "".join(
             incarnation.text for incarnation in incarnations
         )

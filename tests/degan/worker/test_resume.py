@@ -376,6 +376,6 @@ def test_checkpoints_that_have_no_step_in_common_are_refused(make):
     incarnations = [run.start(0, "--resume", "latest"), run.start(1, "--resume", "latest")]
     for incarnation in incarnations:
         assert incarnation.end() == 2, incarnation.text
-        assert "start all with --resume and a step that all have" in incarnation.text
+        assert "start all workers with --resume" in incarnation.text
         assert "Traceback" not in incarnation.text
     assert sorted((run.out / "w0" / "checkpoints").rglob("*")) == before
