@@ -48,6 +48,7 @@ class Difference(NamedTuple):
 
 def find(columns: Columns) -> list[Difference]:
     """All differences, in the order of the columns."""
+    columns = {f"the {name}" if summary.sites > 1 else name: summary for name, summary in columns.items()}
     found = [*_of_classes(columns), *_of_losses(columns)]
     images = {name: summary for name, summary in columns.items() if summary.has_images}
     for site, others, _ in _outliers(images, _compare_sizes):
@@ -85,7 +86,7 @@ def size_of(summary: Summary) -> str:
     if summary.usual_size:
         return "{} x {}".format(*summary.usual_size)
     most = max(summary.sizes)
-    return f"shorter side most often {size_bin(summary.sizes.index(most))}" if most else "various"
+    return f"a shorter side of {size_bin(summary.sizes.index(most))} most often" if most else "various"
 
 
 def size_bin(number: int) -> str:
@@ -110,9 +111,9 @@ def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list
             if 2 * len(others) > len(amounts):
                 candidates.append((site, others, sum(amounts[name] for name in others) / len(others)))
 
-    # A pair that differs is named once.
+    # A pair that differs is named once, from the side of a single site if possible.
     pairs: set[frozenset[str]] = set()
-    for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), one[2])):
+    for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), columns[one[0]].sites, one[2])):
         own = {frozenset((site, other)) for other in others}
         if not own <= pairs:
             yield site, others, amount

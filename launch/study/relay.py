@@ -209,11 +209,11 @@ def _summary(folder: Path, conf: str, limit: str, port: int | None, is_forwarded
     else:
         messages = "encrypted, and their key is not in this folder"
     return [
+        f"{READY} on port {port}.",
         f"  network:  {network}",
         f"  memory:   at most {limit} (--memory); no model is written to disk",
         f"  messages: {messages}",
         "  stop:     Ctrl-C or SIGTERM; the sites wait for a restart",
-        f"{READY} on port {port}.",
     ]
 
 

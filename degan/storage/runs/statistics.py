@@ -134,7 +134,7 @@ class SumOffer(msgspec.Struct, frozen=True):
 class Refusal(enum.Enum):
     """Why a site has sent neither its statistics nor a term of a sum."""
 
-    FEW_PATIENTS = "it has too few patients in every class"
+    FEW_PATIENTS = "it has too few patients"
     FEW_SITES = "it shares only a sum, and too few sites do"
     OTHER_SITES = "it shares only a sum, and two sums over different sites would reveal the sites in which they differ"
     OTHER_DATA = "it shares only a sum, and its classes or kind of samples differ from the others'"

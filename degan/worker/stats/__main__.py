@@ -19,16 +19,17 @@ from degan.runtime import connect
 from degan.runtime.final_model import STUDY_MARK_S
 from degan.runtime.gate import Gate
 from degan.runtime.secure_sum.masks import Keyring
+from degan.settings.loading import FILE
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.privacy import LEAST_SITES
+from degan.settings.schema.privacy import LEAST_SITES, Fingerprint
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.provenance import seats_of
 from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Refusal, Share, StatsAnswer
 from degan.utils import console
 from degan.utils.atomic import write_whole
-from degan.utils.service_terms import absent_workers
+from degan.utils.service_terms import absent_workers, min_patients
 from degan.worker.console import Console
 from degan.worker.stats.masked_sum import Answers, MaskedSum
 from degan.worker.stats.summarise import summarise
@@ -83,6 +84,8 @@ def answer(
         return
 
     summary = summarise(settings, worker, options.min_count)
+    if summary is not None and summary.patients < min_patients():
+        summary = None
     if summary is None:
         final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
@@ -103,8 +106,17 @@ def answer(
 def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]) -> Keyring:
     privacy = settings.privacy
     least = max(LEAST_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
-    of_sum = msgspec.structs.replace(settings, privacy=msgspec.structs.replace(privacy, secure_sum=least))
-    return Keyring(of_sum, worker, 1, Identities(settings, worker, options.site_folder), log)
+    privacy = msgspec.structs.replace(privacy, secure_sum=least, identities=(*privacy.identities, *options.identities))
+    of_sum = msgspec.structs.replace(settings, privacy=privacy)
+    return Keyring(of_sum, worker, 1, Identities(of_sum, worker, options.site_folder), log)
+
+
+def _fingerprints(text: str) -> tuple[str, ...]:
+    """Raises UsageError."""
+    try:
+        return msgspec.convert(degan.settings.parse(text), tuple[Fingerprint, ...])
+    except msgspec.ValidationError:
+        raise UsageError(f"privacy.identities: expected a list of fingerprints, found {text}; correct it") from None
 
 
 def main(argv: Sequence[str]) -> int:
@@ -123,6 +135,7 @@ def _run(argv: Sequence[str]) -> int:
     parser.add_argument("--share", required=True, choices=get_args(Share))
     parser.add_argument("--min-count", type=int, default=MIN_COUNT)
     parser.add_argument("--min-sites", type=int, default=LEAST_SITES)
+    parser.add_argument("--identities", type=_fingerprints, default=(), help="as privacy.identities, for the sum")
     options = parser.parse_args(argv)
     if options.min_count < LOWEST_MIN_COUNT:
         raise UsageError(f"min_count: expected at least {LOWEST_MIN_COUNT}, found {options.min_count}; raise it")
@@ -132,6 +145,7 @@ def _run(argv: Sequence[str]) -> int:
     statistics.check(settings)
     home = options.out / f"w{worker}"
     home.mkdir(parents=True, exist_ok=True)
+    write_whole(options.out / FILE, degan.settings.dump(settings))
     log = Console()
     log.belong_to(worker, settings.seats)
     log.log_to(home / "log.txt")

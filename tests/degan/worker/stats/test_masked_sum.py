@@ -14,6 +14,7 @@ from degan.runtime.secure_sum.before_training import LIMBS, total_of
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.statistics import Refusal, Statistics, StatsAnswer, SumOffer
+from degan.utils.service_terms import MIN_PATIENTS
 from degan.worker.stats import __main__ as site
 from degan.worker.stats.masked_sum import choose_cohort
 from tests.support.statistics import SEATS, settings_of, summary_of, write_images
@@ -48,7 +49,7 @@ def ask(data, tmp_path, monkeypatch):
     """Answer a request with a policy for each seat; None for a site that is absent."""
     monkeypatch.setattr(site, "POLL_S", 0.002)
 
-    def request(*shares, marks=None, min_sites=3):
+    def request(*shares, marks=None, min_sites=3, identities=()):
         marks = {} if marks is None else marks
         absent = [worker for worker, share in enumerate(shares) if share is None]
 
@@ -57,6 +58,7 @@ def ask(data, tmp_path, monkeypatch):
             folder.mkdir(exist_ok=True)
             settings, share = settings_of(data[0] / SEATS[worker]), shares[worker]
             options = argparse.Namespace(share=share, min_count=3, min_sites=min_sites, out=folder, site_folder=folder)
+            options.identities = identities if worker == 0 else ()
             gate = Gate(Marks(worker, marks), settings, folder, outgoing.of_statistics(share))
             try:
                 site.answer(settings, worker, site.RelayBoard(gate, settings, lambda: absent), options, print)
@@ -98,6 +100,12 @@ def test_too_few_sites_send_no_term(ask, shares, min_sites):
     assert not any(answer.masked or answer.total for answer in answers.values())
 
 
+def test_a_site_that_lists_other_identities_sends_no_term_and_there_is_no_sum(ask):
+    answers = ask("sum", "sum", "sum", None, identities=("-".join(["0000"] * 8),))
+    assert [answers[seat].refusal for seat in SEATS[:3]] == [Refusal.UNTRUSTED, *[Refusal.INCOMPLETE] * 2]
+    assert not any(answer.masked or answer.total for answer in answers.values())
+
+
 def test_no_second_sum_differs_from_the_first_by_a_site(ask):
     first = ask("sum", "sum", "sum", None)
     second = ask("sum", "sum", "sum", "sum")
@@ -115,6 +123,12 @@ def test_a_late_site_stays_out_and_a_restarted_one_masks_nothing_again(ask):
     assert again["porto"].refusal is Refusal.LATE and again["berlin"].masked == first["berlin"].masked
     found = Statistics.of("study", SEATS, again, {})
     assert found.total == first["hamburg"].total and list(found.missing) == ["porto"]
+
+
+def test_a_site_below_its_min_patients_sends_no_summary(ask, monkeypatch):
+    monkeypatch.setenv(MIN_PATIENTS, "5")
+    answers = ask(None, None, "site", "site")
+    assert answers["paris"].summary.patients == 6 and answers["porto"] == StatsAnswer(refusal=Refusal.FEW_PATIENTS)
 
 
 def test_the_cohort_has_only_sites_that_accept_it():
