@@ -61,6 +61,7 @@ nav:
           - Running a study: study.md
           - The report of a study: study-report.md
           - At a site: site.md
+          - Statistics before training: stats.md
           - Data protection: protection.md
           - Secure sum: secure-sum.md
           - An epsilon for each patient: epsilon.md

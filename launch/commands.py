@@ -82,6 +82,7 @@ SECTIONS = {
         "invite": Command("launch.study.invite:invite", "write a site's invitation", options.invite),
         "join": Command("launch.study.join:run", "take part in a study with an invitation", options.join),
         "serve": Command("launch.study.service.serve:serve", "stay online for all experiments of a study", study.serve),
+        "stats": Command("launch.study.stats:run", "show statistics of the sites' data, before training", study.stats),
         "submit": Command("launch.study.organiser:submit_command", "queue experiments for the sites", study.submit),
         "approve": Command("launch.study.service.approve:approve", "approve or decline an experiment", study.approve),
         "record": Command("degan.cli.record", "list what the workers of a run have sent, by day"),

@@ -12,9 +12,9 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.storage.runs import identities, protection
-from degan.storage.runs.folder import SENT, read_run
+from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.outgoing import BY_NAME, has_noise
+from degan.storage.runs.outgoing import BY_NAME, has_noise, of_statistics
 from degan.storage.runs.records import whole
 from degan.utils import console
 from degan.utils.command_names import as_called
@@ -39,21 +39,29 @@ def _record(argv: Sequence[str] | None) -> int:
     if words.json:
         print(json.dumps([{"worker": worker, **line} for worker, lines in sent.items() for line in lines], indent=2))
         return 0
-    rows = [(worker, *_row(line)) for worker, lines in sent.items() for line in lines]
-    head = ("worker", "day", "to", "messages", "bytes", "what")
+    experiment = read_run(words.run, has_pictures=False).experiment if (words.run / SETTINGS).is_file() else None
+    seats = dict(enumerate(experiment.seats)) if experiment else {}
+    names = {f"{prefix}{worker}": seat for worker, seat in seats.items() for prefix in ("", "w")}
+    rows = [(names.get(worker, worker), *_row(line, names)) for worker, lines in sent.items() for line in lines]
+    head = ("site" if seats else "worker", "day", "to", "messages", "bytes", "what")
     widths = [max(len(str(row[column])) for row in [head, *rows]) for column in range(len(head))]
     for row in [head, *rows]:
         print("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
     print(f"Not recorded: the relay, or the owner of a Redis, sees {BY_NAME['connection'].what}.")
+    of_stats = {kind.names[0] for share in ("site", "sum") for kind in of_statistics(share)}
+    if any(line.get("kind") in of_stats for lines in sent.values() for line in lines):
+        print("Statistics have no noise, and no epsilon covers them; small counts were suppressed.")
+        return 0
     print(_guarantee(words.run))
-    if (experiment := read_run(words.run, has_pictures=False).experiment) and experiment.privacy.has_secure_sum:
+    if experiment and experiment.privacy.has_secure_sum:
         print(*identities.summaries(words.run, experiment), sep="\n")
     return 0
 
 
-def _row(line: dict[str, Any]) -> tuple[str, ...]:
+def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
     counts = (f"{whole(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
-    return str(line.get("day", "")), str(line.get("to", "")), *counts, _content(line)
+    receiver = str(line.get("to", ""))
+    return str(line.get("day", "")), names.get(receiver, receiver), *counts, _content(line)
 
 
 def _content(line: dict[str, Any]) -> str:

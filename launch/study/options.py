@@ -42,6 +42,16 @@ def submit(parser: ArgumentParser) -> None:
     )
 
 
+def stats(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="EXPERIMENT", help="experiment file of the study")
+    parser.add_argument("--experiment", metavar="N", type=int, help="show an earlier request, with its later answers")
+    parser.add_argument(
+        "--wait", dest="wait_s", metavar="S", type=float, default=600.0, help="seconds to wait for sites; default: 600"
+    )
+    parser.add_argument("--code", metavar="FILE", help="custom code that reads the data; default: the invitations'")
+    parser.add_argument("--out", metavar="DIR", help="the folder for the page; default: runs/STUDY-NUMBER-study")
+
+
 def approve(parser: ArgumentParser) -> None:
     parser.add_argument("target", metavar="SERVICE", help="the service's folder, or its invitation")
     parser.add_argument(

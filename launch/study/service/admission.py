@@ -129,6 +129,9 @@ def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> J
     if submission.manifest:
         _attachment(site.folder.weights(submission).with_name(drafts.MANIFEST), submission.manifest, fetch)
     arguments = seat.worker_arguments(worker, file, site.folder.run(submission.number), overrides, given, experiment)
+    # A masked sum of statistics checks identities too, also in a study without a secure sum.
+    for key, _, value in (one.partition("=") for one in site.overrides):
+        arguments += ["--identities", value] if key.strip() == "privacy.identities" and not is_training else []
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
