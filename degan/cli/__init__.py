@@ -1,1 +1,1 @@
-"""The bodies of the commands; `python -m degan.generate` and the like are entry points that call them."""
+"""The implementations of the commands; `python -m degan.generate` and the like are entry points that call them."""

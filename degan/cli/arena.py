@@ -26,7 +26,7 @@ CELLS = "cells"
 
 
 def _number(kind: Callable[[str], float], low: float, high: float, expected: str) -> Callable[[str], float]:
-    """The type of an option: a number within bounds."""
+    """An argparse type for a number within bounds."""
 
     def read(given: str) -> float:
         try:
@@ -135,7 +135,7 @@ def _compare(argv: list[str]) -> int:
     measure = words.by or (MEAN if is_gan else AVERAGED)
     folder = run_folder(words.out, f"arena-{entries[0].settings.name.removeprefix('arena-')}")
 
-    # Torch takes seconds to load; a mistyped word is reported before that.
+    # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.arena.contest import Contest, Plan
 
     contest = Contest(entries, conditions, budget, words.points, argv)

@@ -1,6 +1,6 @@
-"""A process of the arena where there can be no fork: `python -m degan.cli.arena_child PARENT_PID DESCRIPTOR WORD...`.
+"""An arena process where forking is impossible: `python -m degan.cli.arena_child PARENT_PID DESCRIPTOR WORD...`.
 
-It builds the contest from the arena's command line, and does the jobs that arrive on the descriptor.
+It builds the contest from the arena's command line, and runs the jobs that arrive on the descriptor.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def main(argv: list[str]) -> int:
     parent, descriptor, *words = argv
     threading.Thread(target=_end_with, args=(int(parent),), name="degan-parent", daemon=True).start()
 
-    # Within the first job, so that an error reaches the parent as that job's.
+    # Loaded in the first job, so that an error reaches the parent as that job's error.
     @functools.cache
     def load() -> Callable[[Job], None]:
         from degan.research.arena.contest import Contest

@@ -23,7 +23,7 @@ from degan.utils import console
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Attack; returns 0, or 2 with one line when a person has to fix something."""
+    """Run the attacks; returns 0, or 2 after a usage error."""
     return console.run("degan.attack", lambda: _attack(_parser().parse_args(argv)))
 
 
@@ -50,7 +50,7 @@ def _attack(words: argparse.Namespace) -> int:
             raise UsageError(f"--kind {kind}: no such attack; one of {', '.join(KINDS)}")
     if not 0 <= words.seed < 2**63:
         raise UsageError(f"--seed {words.seed}: expected 0 to {2**63 - 1}")
-    # Torch takes seconds to load; a mistyped word is reported before that.
+    # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.attack.evidence import Evidence
 
     evidence = Evidence(words.run, words.set, words.seed)
@@ -68,7 +68,7 @@ def _attack(words: argparse.Namespace) -> int:
 
 
 def _rows(findings: Iterable[Finding]) -> Iterator[str]:
-    """For a person: a row for each case, with the measures of all workers and classes."""
+    """A row for each case, with the measures over all workers and classes."""
     whole = [finding for finding in findings if finding.is_whole and finding.value is not None]
     for (attack, case), some in itertools.groupby(whole, lambda finding: (finding.attack, finding.case)):
         yield f"{attack:<12} {case:<13} {'  '.join(map(_told, some))}"

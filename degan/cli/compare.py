@@ -1,7 +1,7 @@
 """Run folders side by side: `python -m degan.compare RUN RUN ... --out compare.html`.
 
-The output is one page that needs no other file, the tables as Markdown, or everything as JSON.
-`degan.reports.compare_data` documents the comparison. The command imports no torch, so its start is fast.
+The output is a self-contained page, the tables as Markdown, or everything as JSON.
+`degan.reports.compare_data` documents the comparison. The command imports no torch, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ def _compare(argv: Sequence[str] | None) -> int:
 
 
 def compare(runs: Sequence[Path], out: Path | None, markdown: bool = False, as_data: bool = False) -> list[str]:
-    """Read the runs, write the page where one is wanted, and return the text to print.
+    """Read the runs, write the page if one is requested, and return the text to print.
 
     Args:
-        out: the page; None means `DEFAULT_OUT`, or no page where the tables or the data are printed.
+        out: the page; None means `DEFAULT_OUT`, or no page if the tables or the data are printed.
 
     Raises:
         UsageError: fewer than two run folders are given, or the page cannot be written.
@@ -49,5 +49,5 @@ def compare(runs: Sequence[Path], out: Path | None, markdown: bool = False, as_d
     said += [as_json(entries, together)] if as_data else []
     if out is not None or not said:
         write_page(out or DEFAULT_OUT, compare_page(entries, together))
-    # Standard output holds one thing that a program can read: the page's name only where nothing else is printed.
+    # Keep stdout machine-readable: print the page's name only if nothing else is printed.
     return said or [str(out or DEFAULT_OUT)]

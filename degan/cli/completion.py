@@ -32,7 +32,7 @@ complete -o filenames -F _degan degan"""
 
 
 def main(argv: list[str]) -> int:
-    """Print the script; returns 0, or 2 with one line when the user has to fix something."""
+    """Print the script; returns 0, or 2 after a usage error."""
     return console.run("degan completion", lambda: _complete(_parser().parse_args(argv).shell))
 
 
@@ -51,7 +51,7 @@ def _complete(shell: str) -> int:
         text = _help(name)
         words = re.findall(r"^  (?:-\w, )?(--[a-z-]+)", text, re.MULTILINE)
         if re.search(r"^  (FILE|EXPERIMENT)", text, re.MULTILINE):
-            # An experiment file, or the name of one that comes with degan.
+            # An experiment file, or the name of a bundled one.
             words.append("$experiments")
         cases.append(f'            {name}) words="{" ".join(words)}" ;;')
     if shell == "zsh":

@@ -1,6 +1,6 @@
 """`python -m degan.distill RUN`: the stages of a one-shot run after the exchange, from the files of its workers.
 
-They need no Redis and no peer. A stage that was cut off goes on where it was.
+They need no Redis and no peer. An interrupted stage resumes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ STAGES = ("synthesise", "student", "evaluate")
 
 
 def main(argv: list[str]) -> int:
-    """Run the stages; returns 0, or 2 with one line when a person has to fix something."""
+    """Run the stages; returns 0, or 2 after a usage error."""
     return console.run("degan.distill", lambda: _distill(_parser().parse_args(argv)))
 
 
@@ -37,7 +37,7 @@ def _parser() -> console.Parser:
 
 
 def _distill(words: argparse.Namespace) -> int:
-    # Torch takes seconds to load; a mistyped word is reported before that.
+    # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.data.shard import Shard
     from degan.data.sources import load
     from degan.data.splits import split

@@ -1,7 +1,7 @@
-"""`python -m degan.ensemble RUN --size K --out DIR`: the best mixture of at most K generators of a whole grid.
+"""`python -m degan.ensemble RUN --size K --out DIR`: the best mixture of at most K generators of a cellular grid.
 
-The result is a folder from which `python -m degan.generate DIR --mixture` draws. With `--lipizzaner` the folder has the
-mixture of a client of Lipizzaner's released code, as it is.
+The result is a folder from which `python -m degan.generate DIR --mixture` draws. With `--lipizzaner` the command
+imports the mixture of a Lipizzaner client unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from degan.utils.command_names import as_called
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Mix; returns 0, or 2 with one line when a person has to fix something."""
+    """Write the ensemble; returns 0, or 2 after a usage error."""
     return console.run("degan.ensemble", lambda: _ensemble(_parser().parse_args(argv)))
 
 
@@ -61,7 +61,7 @@ def _ensemble(words: argparse.Namespace) -> int:
         raise UsageError(f"--out {words.out}: it exists and is not empty; give a new folder")
     if words.lipizzaner:
         return _bring_over(words)
-    # Torch takes seconds to load; a mistyped word is reported before that.
+    # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.cellular.ensemble.pool import Pool
 
     pool = Pool(words.run, words.set, words.inception, words.samples, words.seed)
@@ -82,7 +82,7 @@ def _ensemble(words: argparse.Namespace) -> int:
 
 
 def _bring_over(words: argparse.Namespace) -> int:
-    """Write the mixture of a client of Lipizzaner as an ensemble."""
+    """Import a Lipizzaner client's mixture as an ensemble."""
     default = _parser().get_default
     for name in ("size", "samples", "generations", "seed", "inception", "set"):
         if getattr(words, name) != default(name):

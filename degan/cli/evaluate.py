@@ -11,7 +11,7 @@ from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
-    """Evaluate; returns 0, or 2 with one line when the user has to fix something."""
+    """Evaluate; returns 0, or 2 after a usage error."""
     return console.run("degan.evaluate", lambda: _evaluate(_parser().parse_args(argv)))
 
 

@@ -1,6 +1,6 @@
 """The data on which `degan evaluate` measures a model: the run's own test part, or all of data that it has never seen.
 
-The run's records decide, not the folder's name: its digests, and the digest of each image that a worker has trained on.
+The run's records decide, not the folder's name: its dataset digests, and the digest of each training image.
 The data's classes are matched with the model's by name.
 """
 
@@ -27,8 +27,8 @@ class Chosen(NamedTuple):
     """The settings with which the data is read.
 
     Attributes:
-        is_unseen: of external data, whether each sample is new to the run; None where all are, or nobody can tell.
-        notes: what the user must know of the choice.
+        is_unseen: for external data, whether each sample is new to the run; None if all are, or if it is unknown.
+        notes: warnings about the choice.
     """
 
     settings: Experiment
@@ -48,7 +48,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     try:
         found = dataset(settings.data).record(settings.data.name)
     except UsageError:
-        # Such as a folder with a test part alone.
+        # For example, a folder with only a test part.
         found = None
     digests = {saved.data_digest, *(record.get("digest") for record in records)}
     if found is not None and part != "all" and (part is not None or found.digest in digests):
@@ -56,7 +56,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
 
     external = _with_classes(settings, saved, external=True)
     if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):
-        # That the run's own files name no patients says nothing about these.
+        # External files may name patients even if the run's own files do not.
         external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
     whole = dataset(external.data)
     notes = tuple(whole.warnings)
@@ -81,7 +81,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
 
 
 def check_preprocessing(settings: Experiment, saved: Saved) -> None:
-    """Refuse data that its own range would scale otherwise than an export's training. Raises UsageError."""
+    """Refuse data whose inferred range differs from that of an export's training data. Raises UsageError."""
     known = saved.description.preprocessing.scales
     for kind, scale in () if settings.data.window else dataset(settings.data).scales.items():
         if kind not in known or (known[kind].low, known[kind].high) != (scale.low, scale.high):

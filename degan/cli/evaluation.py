@@ -1,4 +1,4 @@
-"""The metrics and verdicts of a run's checkpoints: the body of `degan evaluate`, which loads torch."""
+"""The metrics and verdicts of a run's checkpoints: the part of `degan evaluate` that loads torch."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
 
 
 def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
-    """An export names no data, so `--set` does."""
+    """Evaluate an exported file. It names no data, so `--set` must."""
     if arguments.baseline or arguments.mean:
         raise UsageError(f"--baseline and --mean need the workers of a run; name its folder, not {file}")
     saved = Saved.load(file, arguments.worker, arguments.model)
@@ -135,7 +135,7 @@ class _Bench:
         self._notes = notes
 
     def announce(self) -> None:
-        """Say what is measured."""
+        """Print which data is evaluated."""
         settings, arguments = self.settings, self._arguments
         for note in self._notes:
             _warn(note)
@@ -166,7 +166,7 @@ class _Bench:
         return prepare(self.settings.data)
 
     def check(self, saved: Saved) -> None:
-        """Refuse a model that does not fit the data, and say if it was trained on other data."""
+        """Refuse a model that does not fit the data, and warn if it was trained on other data."""
         saved.check_data(self.settings, self._evaluator.sample_shape, self._evaluator.classes)
         names = () if self._cases is None else self._cases.source.class_names
         if saved.class_names and names and names != saved.class_names:
@@ -200,7 +200,7 @@ class _Bench:
 
 
 def _device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:
-    """`--set device=` is as binding as `--device`. Raises UsageError: that device is not here."""
+    """`--set device=` is as binding as `--device`. Raises UsageError: that device is not available."""
     is_set = any(one.startswith("device=") for one in arguments.set)
     return for_command(arguments.device or (settings.device if is_set else None), settings.device)
 
@@ -223,7 +223,7 @@ def _workers(
 
 
 def _shards(settings: degan.settings.Experiment) -> Callable[[int], Shard]:
-    """The function from a worker to its shard; the data is read at its first call."""
+    """A function that returns a worker's shard; it reads the data on its first call."""
 
     @functools.cache
     def dealt() -> tuple[Source, Sequence[np.ndarray]]:
@@ -259,7 +259,7 @@ def _check_utility(settings: degan.settings.Experiment, trained: degan.settings.
 
 
 def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
-    """Compute, write and print the verdicts of the workers whose data is here."""
+    """Compute, write and print the verdicts of the workers whose data is on this machine."""
 
     given = {"--mean": arguments.mean, "--inception": arguments.inception}
     if flag := next((flag for flag, value in (given | {"--seed": arguments.seed}).items() if value), None):
@@ -382,7 +382,7 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
 
 
 def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json: bool) -> None:
-    """Print a line for each metric, with a remark where there are few test samples."""
+    """Print a line for each metric, with a remark if there are few test samples."""
     values = {metric.name: metric.value for metric in metrics}
     for metric in metrics:
         if metric.name.startswith(TEST_SAMPLES):
@@ -427,5 +427,5 @@ def _basis(metric: Metric) -> str:
 
 
 def _named(name: str) -> str:
-    """A metric's name on disk; a distance also has its word, because `fid5000_classifier` is no FID."""
+    """A metric's name on disk; a distance also gets its label, because `fid5000_classifier` is not FID."""
     return f"{name} ({kind_of(name).word})" if is_distance(name) and not parse(name).is_floor else plain(name)

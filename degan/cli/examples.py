@@ -14,7 +14,7 @@ FILES = Path(__file__).parents[1] / "example_files"
 
 
 def main(argv: list[str]) -> int:
-    """Write the examples; returns 0, or 2 with one line when the user has to fix something."""
+    """Write the examples; returns 0, or 2 after a usage error."""
     return console.run("degan.examples", lambda: _write(_parser().parse_args(argv).folder))
 
 

@@ -2,11 +2,11 @@
 
 | FILE ends with | what | needs |
 | --- | --- | --- |
-| `.onnx` | ONNX, for any number of samples at once | `pip install 'degan[export]'` |
-| `.pt` | TorchScript | Python before 3.14: later ones have no support by PyTorch, and ONNX does it |
+| `.onnx` | ONNX, with a dynamic batch size | `pip install 'degan[export]'` |
+| `.pt` | TorchScript | Python before 3.14: PyTorch does not support it on later ones; use ONNX |
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
-The file is read again, and its answers are compared with those of the network. Only then it has its name.
+The file is reloaded, and gets its final name only if its outputs match the network's.
 Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` beside it is its card.
 """
 
@@ -26,7 +26,7 @@ KINDS = (".onnx", ".pt", ".safetensors")
 
 
 def main(argv: list[str]) -> int:
-    """Export; returns 0, or 2 with one line when the user has to fix something."""
+    """Export; returns 0, or 2 after a usage error."""
     return console.run("degan.export", lambda: _export(_parser().parse_args(argv)))
 
 
@@ -74,7 +74,7 @@ def _export(words: argparse.Namespace) -> int:
 
 def _write_card(words: argparse.Namespace, text: Callable[[], str], is_known: bool = True) -> None:
     card = words.out.with_name(f"{words.out.name}.md")
-    # The card of an earlier export would pass for this one's.
+    # The card of an earlier export would be mistaken for this one's.
     card.unlink(missing_ok=True)
     if is_known and not words.no_card:
         write_whole(card, text())

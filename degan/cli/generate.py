@@ -1,8 +1,8 @@
 """`python -m degan.generate RUN --count N --out PATH`: samples from a trained generator.
 
-The ending of PATH selects the output: FILE.png one grid; FILE.npz one uint8 array `images` of shape
-(N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without an ending one image a sample.
-The array and the folder of a conditional run have the labels. `--dataset` writes one folder a class and a dataset card.
+The suffix of PATH selects the output: FILE.png one grid; FILE.npz one uint8 array `images` of shape
+(N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample.
+The array and the folder of a conditional run have the labels. `--dataset` writes one folder per class and a card.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
-    """Generate samples; returns 0, or 2 with one line when the user has to fix something."""
+    """Generate samples; returns 0, or 2 after a usage error."""
     return console.run("degan.generate", lambda: _generate(_parser().parse_args(argv)))
 
 

@@ -1,8 +1,8 @@
-"""The card beside an export: what the model takes and gives, how it was trained, and its figures with intervals.
+"""The card beside an export: the model's inputs and outputs, its training, and its metrics with intervals.
 
-The figures are measured on the exported weights where the test data of the training is here. Otherwise they are those
+The metrics are measured on the exported weights if the run's test data is on this machine. Otherwise they are those
 that the run has recorded for this very model. The card leaves the site with the file, so it has no path, no address and
-no name of a site; with `privacy.epsilon` it has no figure either.
+no name of a site; with `privacy.epsilon` it has no metrics either.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
 
 
 def _measured(saved: Saved) -> list[str]:
-    """The paragraphs of an evaluation on the test part; none where that is not here, or is not the training's."""
+    """The paragraphs of an evaluation on the test part; none if the run's own test data is not available."""
     settings = saved.settings
     if settings.classifier is None:
         return []
@@ -265,7 +265,7 @@ def _rows(rows: Rows) -> Iterator[str]:
 
 
 def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """None too where resampling takes too long: a metric may run the model each time."""
+    """The interval; None also if resampling takes too long, since a metric may run the model each time."""
     if not isinstance(statistic, WholeSet):
         return intervals.of(statistic, patients)
     deadline_s, on = time.monotonic() + _RESAMPLING_S, statistic.on
@@ -309,5 +309,5 @@ def _against_alone(each: verdict.Comparison) -> str:
 
 
 def _escaped(text: str) -> str:
-    """The user's text, of which no link, tag or cell comes."""
+    """Escape the user's text, so that it cannot become a link, a tag or a table cell."""
     return re.sub(r"([\\`*\[\]<>|&])", r"\\\1", "".join(one if one.isprintable() else " " for one in text))

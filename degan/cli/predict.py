@@ -15,7 +15,7 @@ from degan.utils import console, device_option
 
 
 def main(argv: list[str]) -> int:
-    """Predict; returns 0, or 2 with one line when the user has to fix something."""
+    """Predict; returns 0, or 2 after a usage error."""
     return console.run("degan.predict", lambda: _predict(_parser().parse_args(argv)))
 
 

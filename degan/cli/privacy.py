@@ -24,10 +24,7 @@ from degan.utils.atomic import write_whole
 
 
 def main(argv: list[str]) -> int:
-    """Print the account, and keep that of a run in its folder.
-
-    Returns 0, or 2 with one line when a person has to fix something.
-    """
+    """Print the privacy account, and save it if given a run folder; returns 0, or 2 after a usage error."""
     return console.run("degan.privacy", lambda: _print(_parser().parse_args(argv)))
 
 
@@ -80,7 +77,7 @@ def _print(words: argparse.Namespace) -> int:
     record = json.dumps(found.as_record())
     print(record if words.json else "\n".join(tables(found)))
     if Path(file).is_dir() and (words.delta, words.every, words.set) == (DELTA, 1, []):
-        # For the report, where the start of the run did not wait for all figures.
+        # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
         write_whole(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
     return 0
@@ -99,7 +96,7 @@ def _print_epsilon(settings: Experiment, words: argparse.Namespace) -> int:
 
 
 def _releases(settings: Experiment, file: Path, words: argparse.Namespace) -> Releases:
-    """The releases of one step. Only the run of another algorithm than gossip knows them, or a rehearsal of it."""
+    """The releases of one step. For an algorithm other than gossip they come from its run, or from a rehearsal."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
     record = read_object(file / PRIVACY) if file.is_dir() else {}

@@ -1,6 +1,6 @@
-"""Prints the record of all that has left the workers of a run: `python -m degan.record RUN` by day.
+"""`python -m degan.record RUN`: prints the record of everything that the workers of a run have sent, by day.
 
-The workers write these with `run.record: true`, and always when they have joined a study by an invitation.
+The workers write it with `run.record: true`, and always when they have joined a study by an invitation.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
 
 
 def _content(line: dict[str, Any]) -> str:
-    """What a line is about. Earlier versions did not write it, and named a vector as its algorithm does."""
+    """Describe a line's content. Earlier versions stored no description, and used the algorithm's names for vectors."""
     name = str(line.get("kind"))
     if "what" in line:
         return f"{name}: {line['what']}"
@@ -77,7 +77,7 @@ def _content(line: dict[str, Any]) -> str:
 
 
 def _guarantee(folder: Path) -> str:
-    """A sentence on the noise. The settings tell it, because only worker 0 writes the account."""
+    """A sentence on the noise. It comes from the settings, because only worker 0 writes the account."""
     run = read_run(folder, has_pictures=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(run.experiment))

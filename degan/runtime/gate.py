@@ -8,8 +8,8 @@ cannot be recorded is not sent. The gate passes on only those attributes of the 
 write has to be added here.
 
 With `mode.noise` the vectors are clipped and noised before they are encoded
-(`degan.runtime.on_graph.outgoing_pipeline`), because the worker trains on with the noised ones. Of everything else that
-depends on the data the gate lets nothing out, except for the kinds with which the accountant states no epsilon.
+(`degan.runtime.on_graph.outgoing_pipeline`), because the worker continues training from the noised ones. The gate
+blocks everything else that depends on the data, except the kinds for which the accountant states no epsilon.
 With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
 
 With `privacy.secure_sum` the table lists no plain answer, loss or metric, so the gate refuses these.
@@ -43,7 +43,7 @@ from peers.types import Buffer, Lease
 from peers.wire.header import Header, decode_header
 
 EVERYBODY = "all"
-# The attributes of a bus by which no content leaves.
+# The attributes of a bus that send no content.
 HARMLESS = frozenset(
     {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest"}
     | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s"}
@@ -65,7 +65,7 @@ HARMLESS = frozenset(
 )
 # The board for a worker that joins has the name of its incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
-# The extras of an answer that are no losses.
+# The extras of an answer that are not losses.
 OF_PROTOCOL = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
 
 Entries = Iterable[tuple[bytes, Buffer]]
@@ -78,15 +78,15 @@ class RecordError(SetupError):
 
 
 class UnlistedError(SetupError):
-    """A message is of no kind that this run may send, and was not sent."""
+    """A message is of a kind that this run may not send, and was not sent."""
 
 
 class Gate:
     """A `peers.bus.door.Bus` that checks and records all that leaves. Thread-safe.
 
     Args:
-        bus: the bus below; closed by `close`.
-        home: the folder of the worker, for the record; None where there is none.
+        bus: the wrapped bus; closed by `close`.
+        home: the folder of the worker, for the record; None for no record.
         kinds: those that may leave, if not those of the training.
 
     Raises:
@@ -217,7 +217,7 @@ class Gate:
         return self._bus.renew(self._passed_lease(lease), ttl_s, may_restore)
 
     def tell(self, news: bytes) -> None:
-        # They leave with each renewal, and are checked then.
+        # The status is sent with each lease renewal, and checked then.
         self._news = news
 
     def _passed_lease(self, lease: Lease) -> Lease:

@@ -1,4 +1,4 @@
-"""The releases that the account of the noise needs; only a rehearsal shows those of an algorithm that is not gossip."""
+"""Counts a step's noisy releases for the accountant. For an algorithm other than gossip, that takes a rehearsal."""
 
 from __future__ import annotations
 

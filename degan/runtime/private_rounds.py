@@ -3,7 +3,7 @@
 The stage is in the shared vectors, so a void round is repeated, and a new leader continues. A stage counts only with
 the answers of all sites: later sums are divided by the counts of the first.
 
-With full noise a site answers the same question with the same noise, which reveals nothing new and is not charged
+With full noise a site answers the same request with the same noise, which reveals nothing new and is not charged
 again. With shared noise two sums must never have the same noise, so every answer is drawn and charged.
 """
 
@@ -51,7 +51,7 @@ def sizes_of(recipe: Recipe, model_size: int) -> tuple[dict[str, int], dict[str,
 
 
 class PrivateRounds(OnRounds):
-    """The runner provides `site`."""
+    """Runs a recipe; the runner provides `site`."""
 
     site: Site | None = None
     _answered: tuple[bytes, np.ndarray] | None = None
@@ -88,7 +88,7 @@ class PrivateRounds(OnRounds):
         return len(self._site.recipe.stages) - self._stage(shared)
 
     def _stage(self, shared: Vectors) -> int:
-        """Whatever a leader has sent."""
+        """The stage, clamped to the valid range whatever a leader has sent."""
         return int(np.clip(np.nan_to_num(shared[STAGE][0]), 0, len(self._site.recipe.stages)))
 
     def _state(self, shared: Vectors) -> State:
@@ -110,7 +110,7 @@ class PrivateRounds(OnRounds):
 
 
 def check_complete(algorithm: Algorithm, shared: Vectors) -> None:
-    """After the last round. Raises UsageError: too many rounds were void."""
+    """Check after the last round that all stages have run. Raises UsageError: too many rounds were void."""
     assert isinstance(algorithm, PrivateRounds), "the run has an epsilon"
     if missing := algorithm.missing_stages(shared):
         raise UsageError(

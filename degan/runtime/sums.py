@@ -4,10 +4,10 @@
     gather    after it: the terms of all, added in the order of the workers; or a peer's total -> our board and folder
 
 A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
-the terms on. A worker that comes late or again takes the total that the others have.
+the terms on. A worker that joins late or restarts takes the total that the others have.
 
-What always holds: a total has exactly one term of every seat. Without one nobody trains: a worker waits, says for
-whom, and ends with an error at its deadline. Terms and totals are float64, and travel bit for bit.
+Invariants: a total has exactly one term of every seat. Without one nobody trains: a worker waits, logs for
+whom, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from peers.session.meet import Start
 from peers.session.states import fetch_state, layout_of, post_state
 from peers.types import Sought
 
-# The board of the total. That of a term has the number of its worker behind a dot.
+# The board of the total. That of a term has a dot and its worker's number appended.
 BOARD = "sums"
 VECTOR = "values"
 FIRST_POLL_S, LAST_POLL_S = 0.01, 0.5
@@ -43,7 +43,7 @@ class SumOverSites:
     """One worker's part. Only the main thread calls it.
 
     Args:
-        agreed: the values on which all workers agree; a term of other ones is never read.
+        agreed: the values on which all workers agree; a term with other values is never read.
         summed: has this worker's term, and takes the total.
     """
 
@@ -61,7 +61,7 @@ class SumOverSites:
         self._first_beats: dict[str, int] = {}
 
     def offer(self, is_resumed: bool) -> None:
-        """After the claim of this worker's number. Raises BusError."""
+        """Post this worker's term or stored total, once its number is claimed. Raises BusError."""
         home = self._context.home
         stored = Total.read(home) if is_resumed and home is not None else None
         if stored is not None and stored.values.shape == self._own.shape:
@@ -80,11 +80,11 @@ class SumOverSites:
         """After the rendezvous: give the total to the network.
 
         Args:
-            check: called between two looks; raises the failure of another thread.
+            check: called between two polls; raises the failure of another thread.
 
         Raises:
             AbsentError: a term has not come in time.
-            StopRequestedError: this worker is asked to end meanwhile.
+            StopRequestedError: this worker is asked to stop meanwhile.
             UsageError: a term is not finite, or the total cannot be saved.
         """
         if self._total is None:
@@ -101,7 +101,7 @@ class SumOverSites:
         while True:
             check()
             self._look()
-            # Where others are training, their total counts, whatever has happened to the data since.
+            # If others are already training, their total applies, even if the data has changed since.
             ways = (self._added, self._of_a_peer) if begins_together else (self._of_a_peer, self._added)
             if total := next(filter(None, (way() for way in ways)), None):
                 return total
@@ -132,7 +132,7 @@ class SumOverSites:
         return ", ".join(str(worker) for worker in range(len(self._seats)) if worker not in self._terms)
 
     def _look(self) -> None:
-        """Note the peers that have come since the rendezvous. A lease that is not renewed may be of an earlier run."""
+        """Record peers that joined after the rendezvous. An unrenewed lease may be left from an earlier run."""
         for server in range(len(self._bus.servers)):
             try:
                 leases = self._bus.leases(server)
@@ -167,7 +167,7 @@ class SumOverSites:
         return None
 
     def _keep(self, total: Total) -> None:
-        """Save a new total, offer it, and say what is in it."""
+        """Save a new total, offer it, and log what it contains."""
         home, log, what = self._context.home, self._context.log, self._summed.what
         try:
             if home is not None:

@@ -1,1 +1,1 @@
-"""Labelled samples of a stored generator, and the checks and the card with which they are handed on as a dataset."""
+"""Labelled samples of a stored generator, and the checks and the card for sharing them as a dataset."""

@@ -48,7 +48,7 @@ _NO_DATA = "The training data was not available when the set was written."
 
 @dataclass
 class Card:
-    """What is known of a dataset; a check that has not been made is None.
+    """The content of a dataset card; a check that has not run is None.
 
     Attributes:
         folders: the name of each class's folder.
@@ -250,7 +250,7 @@ def copies_found(check: CopyCheck, is_filtered: bool) -> str:
 
 
 def _code(text: str) -> str:
-    """The user's text as a code span in a table: no link, tag or cell comes of it."""
+    """The user's text as a code span, so that it cannot become a link, a tag or a table cell."""
     fence = "`" * (max(map(len, re.findall("`+", text)), default=0) + 1)
     blank = " " if "`" in text or not text else ""
     return fence + blank + text.replace("|", "\\|") + blank + fence

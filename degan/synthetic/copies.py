@@ -1,9 +1,9 @@
-"""The copy check: which samples are near-copies of training images, and samples to take their place.
+"""The copy check: which samples are near-copies of training images, and their replacements.
 
 A sample's score is its distance from the nearest training image, divided by that from the eighth nearest. A copy is
 close to one image and scores near 0. A smooth or typical sample is close to many and scores near 1, although its
-plain distance is often below that of a real image. Where classes are small a nearer image takes the eighth's place,
-which would be of another class and far from everything.
+plain distance is often below that of a real image. For small classes a lower rank is used, because the eighth
+nearest would be a distant image of another class.
 
 Held-out images are new by definition, so they set the threshold: one in a hundred of them scores below it.
 
@@ -28,17 +28,17 @@ from degan.synthetic.reals import Reals
 from degan.utils.seeds import spawn_seed
 
 FALSE_ALARMS, STRICT_FALSE_ALARMS = 0.01, 0.25
-# A class counts as memorised once this share of its samples, and at least so many, are near-copies.
+# A class counts as memorised once this share of its samples, and at least this many, are near-copies.
 _MOSTLY, _LEAST_COPIES = 2 / 3, 5
 MOST_CALIBRATION_IMAGES = 500
 # A lower score is always a copy. Held-out images below it are duplicates of training images, and calibrate nothing.
 SURE = 0.4
-# A few held-out images have no lowest hundredth, so the threshold is at most this share of their median score.
+# A few held-out images have no reliable first percentile, so the threshold is at most this share of their median score.
 _BELOW_MEDIAN = 0.8
 # Less than three grey levels.
 _SAME_DISTANCE = 0.02
 
-# A class is given up where less than this share of so many replacements is new.
+# A class is given up if less than this share of at least this many replacements is new.
 LEAST_NEW, TRIES = 0.01, 512
 _REPLACEMENTS = 64
 
@@ -47,7 +47,7 @@ class CopyCheck:
     """The check against one site's training images.
 
     Attributes:
-        rank: the divisor of the score is the distance from the nearest but `rank - 1`.
+        rank: the score's divisor is the distance from the `rank`-th nearest image.
         threshold, strict_threshold: a sample with a lower score is a near-copy; the second is for `memorised` classes.
         memorised: the classes whose samples have been mostly near-copies.
         held_out, held_out_flagged: how many held-out images set the threshold, and how many of them are below it.
@@ -64,7 +64,7 @@ class CopyCheck:
 
         held_out = reals.held_out.samples[:MOST_CALIBRATION_IMAGES]
         distances = self._distances(held_out) if len(held_out) else torch.zeros(0, 1)
-        # Where the training data has an image eight times, the eighth nearest is no farther than the nearest.
+        # If the training data has an image eight times, the eighth nearest is no farther than the nearest.
         usual = distances[distances[:, 0] > _SAME_DISTANCE, -1]
         self._least_divisor = float(usual.median()) / 2 if len(usual) else _SAME_DISTANCE
         scores = self._scores(distances)
@@ -103,9 +103,9 @@ class CopyCheck:
 
 
 class Replacer:
-    """Puts a new sample of the same class in the place of each near-copy; all other samples stay as they are.
+    """Replaces each near-copy with a new sample of the same class; all other samples are unchanged.
 
-    Where a class yields only copies, the other classes fill its places in turn.
+    If a class yields only copies, the other classes fill its places in turn.
 
     Args:
         labels: the classes that may be drawn.
@@ -146,7 +146,7 @@ class Replacer:
         while tried < TRIES or new >= LEAST_NEW * tried:
             seed = spawn_seed(self._seed, "replacements", label, tried)
             samples = torch.cat([batch.samples for batch in self._sampler.batches(_REPLACEMENTS, seed, [label])])
-            # A mixture draws member after member.
+            # Shuffle, because a mixture's samples are ordered by member.
             for place in torch.randperm(_REPLACEMENTS, generator=torch.Generator().manual_seed(seed)):
                 tried += 1
                 if not self._check.flag(Batch(samples[place][None], torch.tensor([label]))):

@@ -31,13 +31,13 @@ class Sampler:
     """A stored generator.
 
     Attributes:
-        origin: which one, as the end of "samples ...".
-        worker: whose; None for an ensemble.
-        classes: the names of all classes; empty where the generator is not conditional.
-        drawn: the classes that it has been trained on; (0,) where it is not conditional.
-        data_digest: of the training data; None where the run does not record it.
+        origin: a description that completes "samples ...".
+        worker: its owner; None for an ensemble.
+        classes: the names of all classes; empty if the generator is not conditional.
+        drawn: the classes that it has been trained on; (0,) if it is not conditional.
+        data_digest: of the training data; None if the run does not record it.
         passes: the latents of a number of samples in batches, each with the function that generates from it.
-        device: of the generator; its samples come to the CPU.
+        device: of the generator; its samples are returned on the CPU.
     """
 
     settings: Experiment
@@ -89,10 +89,10 @@ class Sampler:
 
     @torch.no_grad()
     def batches(self, count: int, seed: int, labels: Sequence[int], balanced: bool = True) -> Iterator[Batch]:
-        """`count` samples that have these labels in turn.
+        """`count` samples that cycle through these labels.
 
         Args:
-            balanced: whether the turn continues from batch to batch. Without `--dataset` it restarts in each, so that
+            balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
                 a seed keeps the samples that it has always had.
         """
         turn, done = torch.tensor(labels), 0
@@ -105,7 +105,7 @@ class Sampler:
         """The class that `--class` means: by its index, its name, or the name of its folder.
 
         Args:
-            note: is told where an index is also the name of another class.
+            note: called with a warning if an index is also the name of another class.
 
         Raises:
             UsageError: there is no such class, or the generator has not been trained on it.
@@ -133,7 +133,7 @@ class Sampler:
         return label
 
     def _named(self, word: str) -> int | None:
-        """The class with this name or folder; case counts only where it tells classes apart."""
+        """The class with this name or folder; case matters only if it distinguishes two classes."""
         for names in (self.classes, portable(self.classes)):
             if same := [label for label, name in enumerate(names) if normal(name) == normal(word)]:
                 return same[0]
@@ -142,7 +142,7 @@ class Sampler:
 
 
 def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:
-    """The names in the run's records or in an export, which need no data; the indices where there are none."""
+    """The names in the run's records or in an export, which need no data; else the indices."""
     names = named_classes.of_records(run, home, saved.classes) if run.is_dir() else saved.class_names
     return tuple(map(shown, names)) or tuple(map(str, range(saved.classes)))
 

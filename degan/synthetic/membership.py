@@ -1,7 +1,7 @@
 """A membership test of a generator: are training images nearer to its samples than held-out images are?
 
 Each real image is scored by its distance from the nearest sample, as in `degan.research.attack.copying`. Both groups
-have the same number of images of each class, so a class that the generator draws well does not pass for membership. The
+have the same number of images of each class, so a class that the generator draws well is not mistaken for members. The
 samples are drawn for this test, and no copy is dropped from them: the result describes the generator.
 
 The images of one patient are alike, so each patient is tested by one image, chosen at random.
@@ -23,7 +23,7 @@ from degan.utils.seeds import spawn_seed
 # With fewer pairs of a training and a held-out image a bootstrap interval is too narrow.
 LEAST_PAIRS = 10
 _MOST_PAIRS = 500
-# Two samples a training image, within these bounds: a memorised image shows only where a sample hits it.
+# Two samples a training image, within these bounds: a memorised image is detected only if a sample reproduces it.
 _LEAST_SAMPLES, _MOST_SAMPLES = 1000, 10_000
 
 
@@ -51,7 +51,7 @@ class Membership:
 
 
 def measure(sampler: Sampler, reals: Reals, seed: int) -> Membership | None:
-    """Run the test; None where there are fewer than `LEAST_PAIRS` pairs."""
+    """Run the test; None if there are fewer than `LEAST_PAIRS` pairs."""
     parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
     patients = reals.patients or [np.arange(len(labels)) for labels in parts]
     # The images are in random order.
@@ -76,7 +76,7 @@ def measure(sampler: Sampler, reals: Reals, seed: int) -> Membership | None:
 
 
 def _matched(training: np.ndarray, held_out: np.ndarray) -> tuple[list[int], list[int]]:
-    """The places of pairs with equal labels in two arrays of labels, which are in random order."""
+    """The indices of pairs with equal labels in two arrays of labels, which are in random order."""
     waiting = {label: np.flatnonzero(training == label).tolist() for label in np.unique(held_out)}
     pairs = [(waiting[label].pop(), place) for place, label in enumerate(held_out) if waiting[label]][:_MOST_PAIRS]
     return [member for member, _ in pairs], [other for _, other in pairs]

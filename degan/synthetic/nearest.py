@@ -2,7 +2,7 @@
 
 Images are averaged down to at most 32 pixels, and smoothed a little, because a GAN's copies are noisy or blurred. The
 centre of each image of the set is compared with every window of a query, in every orientation, up to an eighth of a
-side away. The distance is the root mean square of the difference after both have lost their mean, so brightness does
+side away. The distance is the root mean square of the difference after subtracting each one's mean, so brightness does
 not count.
 
 Comparing all windows with all images would take too long. A first pass on coarse windows picks `CANDIDATES` images,
@@ -17,16 +17,16 @@ from torch.nn import functional as F
 from degan.metrics.classifier import reduce
 
 CANDIDATES = 8
-# The largest shift is this part of a side, as in the augmentation `translation`.
+# The largest shift is a side divided by this, as in the augmentation `translation`.
 _REACH = 8
 # The first pass keeps this many principal components of a coarse window.
 _COMPONENTS = 32
-# It takes this many images at once, so that their distances stay in the processor's cache.
+# It takes this many images at once, so that their distances stay in the CPU cache.
 _BLOCK = 256
 
 
 def small(images: torch.Tensor) -> torch.Tensor:
-    """Images as a file has them, clipped and with NaN as black, averaged down to at most 32 pixels."""
+    """Images as they are saved (clipped, with NaN as black), averaged down to at most 32 pixels."""
     return reduce(images.nan_to_num(-1.0).clamp(-1, 1))
 
 
@@ -67,7 +67,7 @@ class Index:
         return squares.clamp(min=0).sqrt().sort().values
 
     def _candidates(self, views: torch.Tensor) -> torch.Tensor:
-        """The numbers of the images that are nearest to one of the coarse windows."""
+        """The indices of the images that are nearest to one of the coarse windows."""
         cell, shifts = self._cell, 2 * self._margin
         rows, columns = (side // cell for side in self._size)
         cells = F.avg_pool2d(views[:, :, : rows * cell + shifts, : columns * cell + shifts], cell, stride=1)
@@ -82,12 +82,12 @@ class Index:
 
 
 def _smoothed(images: torch.Tensor) -> torch.Tensor:
-    """The means of all squares of 2 x 2 pixels; tiny images have no detail to spare."""
+    """A 2 x 2 box blur; tiny images are left as they are."""
     return F.avg_pool2d(images, 2, stride=1) if min(images.shape[2:]) >= 16 else images
 
 
 def _orientations(image: torch.Tensor) -> torch.Tensor:
-    """An image (C, H, W) and its flips; of a square one the quarter turns too. (4 or 8, C, H, W)."""
+    """An image (C, H, W) and its flips; if it is square, its quarter turns too. (4 or 8, C, H, W)."""
     flips = torch.stack([image, image.flip(1), image.flip(2), image.flip(1, 2)])
     return torch.cat([flips, flips.transpose(2, 3)]) if image.shape[1] == image.shape[2] else flips
 

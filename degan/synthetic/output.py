@@ -1,4 +1,4 @@
-"""From a generator to the disk: draw, check for copies, write; for a dataset then measure, and write the card."""
+"""Writes a generator's samples: draw, check for copies, save; for a dataset also measure, and write the card."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Request:
         run: the run folder or export that has the generator.
         kind: png, npz, folder or dataset.
         labels: the classes to draw, in turn.
-        data: where the training data is; None for where the run had it.
+        data: where the training data is; None for the run's own location.
     """
 
     run: Path
@@ -53,7 +53,7 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
     """Write the samples; returns the results of the checks, one line each.
 
     Args:
-        note: is told what the user has to know of the output.
+        note: called with each warning about the output.
 
     Raises:
         UsageError: the output or a check that was asked for is not possible; nothing is written.
@@ -108,7 +108,7 @@ def _guarantee(sampler: Sampler, request: Request, note: Note) -> guarantee.Guar
 
 
 def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
-    """The real images; None where they are missing, and a card may say so. Raises UsageError."""
+    """The real images; None if they are missing and not required. Raises UsageError."""
     try:
         return Reals.load(sampler, request.data or sampler.settings.data)
     except UsageError as error:
@@ -121,7 +121,7 @@ def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
 
 
 def _notes(request: Request, made: Samples, card: Card, given_up: list[int]) -> Iterator[str]:
-    """What is not as the user may expect."""
+    """The warnings about the written samples."""
     names = made.classes or made.folders
     if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]

@@ -30,7 +30,7 @@ class Reals:
         held_out: images that no worker has trained on.
         other_sites: how many other sites have trained it with images that only they have.
         is_verified: whether the run records a digest, which shows that this is its data.
-        patients: of the training images and of the held-out ones; None where each image is a patient of its own.
+        patients: of the training images and of the held-out ones; None if each image is its own patient.
     """
 
     training: Batch
@@ -43,7 +43,7 @@ class Reals:
     def load(cls, sampler: Sampler, data: Data) -> Reals:
         """Read the data, and download nothing.
 
-        With `split: {kind: own}` the training images are this site's. Any other split deals out one dataset, which is
+        With `split: {kind: own}` the training images are this site's. Any other split divides one dataset, which is
         here in full, so the shards of all workers count; in the local mode only that of the generator's worker.
 
         Args:

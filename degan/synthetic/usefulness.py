@@ -15,7 +15,7 @@ from degan.training.random_generators import CPU
 
 @dataclass(frozen=True)
 class Utility:
-    """Both classifiers' answers on the held-out images of the dataset's classes.
+    """Both classifiers' results on the held-out images of the dataset's classes.
 
     Attributes:
         labels: of these images, int64 (n,).

@@ -1,6 +1,6 @@
-"""The one way to write a file or a folder whole: a reader finds the old one or the new one, also after a crash.
+"""Atomic writes of files and folders: a reader sees the old version or the new one, even after a crash.
 
-How it works. The content is written under a hidden name in the same folder, and gets its own name by one rename.
+The content is written under a hidden name in the same folder, and then renamed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 # The permissions of a file that only its owner may read: keys, passwords, settings with passwords.
 PRIVATE = 0o600
-# The end of a folder's name while a new folder takes its place.
+# The suffix of a folder while a new one replaces it.
 _EARLIER = ".earlier"
 
 
@@ -26,16 +26,16 @@ def write_whole(
     mode: int | None = None,
     may_replace: bool = True,
 ) -> None:
-    """Write a file under another name, and give it its own name when it is whole.
+    """Write a file atomically.
 
     Args:
         path: the file, whose folder exists. Several processes and threads may write it at once.
-        content: a text, bytes, or a function that writes a file at the path that it gets.
+        content: text, bytes, or a function that writes the file at a given path.
         mode: the permissions from the first byte on, such as `PRIVATE`; None for those of the umask.
-        may_replace: whether a file may be at `path` already.
+        may_replace: whether `path` may already exist.
 
     Raises:
-        OSError: a full disk, for example; what was at `path` stays.
+        OSError: for example, the disk is full; `path` is unchanged.
     """
     if not may_replace and os.path.lexists(path):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
@@ -55,7 +55,7 @@ def write_whole(
         os.replace(temporary, path)
     except OSError as error:
         if error.filename == str(temporary):
-            # A person knows the file by its own name.
+            # The user does not know the temporary name.
             raise OSError(error.errno, error.strerror, str(path)) from None
         raise
     finally:
@@ -65,15 +65,15 @@ def write_whole(
 
 @contextlib.contextmanager
 def whole_folder(path: Path, *, may_replace: bool = False, is_durable: bool = False) -> Iterator[Path]:
-    """Give an empty folder to fill; it becomes `path` at the end of the block, and is removed after an error.
+    """Yield an empty folder to fill; it becomes `path` at the end of the block, and is removed after an error.
 
     Args:
-        path: missing parents are made.
-        may_replace: whether a folder with files may be at `path` already; see `move_over`.
-        is_durable: the files are on the disk before the folder has its name, so it is whole after a power cut too.
+        path: missing parents are created.
+        may_replace: whether `path` may be a non-empty folder; see `move_over`.
+        is_durable: fsync the files before the rename, so that the folder is complete even after a power failure.
 
     Raises:
-        OSError: a full disk, for example; what was at `path` stays.
+        OSError: for example, the disk is full; `path` is unchanged.
     """
     temporary = beside(path)
     try:
@@ -94,10 +94,10 @@ def whole_folder(path: Path, *, may_replace: bool = False, is_durable: bool = Fa
 
 
 def move_over(source: Path, target: Path) -> None:
-    """Rename a file or a folder, in the place of one that may be there.
+    """Rename a file or a folder, replacing any existing target.
 
-    A folder cannot take the place of another one at once. Where the process dies between the two renames,
-    `restore_earlier` gives the old folder its name back.
+    A folder cannot replace another one atomically. If the process dies between the two renames, `restore_earlier`
+    restores the old folder.
     """
     if not target.is_dir():
         os.replace(source, target)
@@ -110,7 +110,7 @@ def move_over(source: Path, target: Path) -> None:
 
 
 def restore_earlier(parent: Path) -> None:
-    """Give their names back to the folders in `parent` that a dead process was replacing. Only for their writer."""
+    """Restore the folders in `parent` that a dead process was replacing. Only their writer may call this."""
     for earlier in parent.glob(f".*{_EARLIER}"):
         target = parent / earlier.name.removeprefix(".").removesuffix(_EARLIER)
         if not target.exists():
@@ -119,7 +119,7 @@ def restore_earlier(parent: Path) -> None:
 
 def beside(path: Path) -> Path:
     """A new hidden name in the same folder: `.NAME.PID.RANDOM`. Processes of two hosts may have the same pid."""
-    # The whole name of a file may be as long as the file system allows.
+    # The name may already have the file system's maximum length.
     return path.with_name(f".{path.name[:50]}.{os.getpid()}.{secrets.token_hex(4)}")
 
 

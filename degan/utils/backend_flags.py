@@ -1,4 +1,4 @@
-"""torch's process-wide flags, handed from the caller of `degan.train` to the workers that are processes.
+"""torch's process-wide flags, passed from the caller of `degan.train` to its worker processes.
 
 A worker imports the caller's file, and so misses what that sets behind `if __name__ == "__main__":`.
 """
@@ -66,7 +66,7 @@ def values() -> dict[str, Any]:
 
 @contextlib.contextmanager
 def handed_on() -> Iterator[None]:
-    """A context whose new processes find the flags of this one in their environment."""
+    """A context in which child processes inherit this process's flags through the environment."""
     if "torch" not in sys.modules or VARIABLE in os.environ:
         yield
         return
@@ -78,11 +78,11 @@ def handed_on() -> Iterator[None]:
 
 
 def take_over() -> None:
-    """Set the flags that were handed on, if any."""
+    """Apply the inherited flags, if any."""
     if VARIABLE not in os.environ:
         return
     flags = _flags()
     for name, value in json.loads(os.environ[VARIABLE]).items():
-        # Setting a flag to the value that it has would still mix the two interfaces of TF32.
+        # Setting a flag to its current value would still mix torch's two TF32 APIs.
         if name in flags and values().get(name) != value:
             flags[name].set(value)

@@ -1,4 +1,4 @@
-"""The cache folder, and files that several processes use at once: a lock with a deadline, tensors, and digests."""
+"""The cache folder, and helpers for files that several processes share: a lock with a timeout, tensors, digests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 def cache_folder(name: str) -> Path:
-    """The folder `name` under `$DEGAN_CACHE`, else under `~/.cache/degan`; created where it is missing.
+    """The folder `name` under `$DEGAN_CACHE`, else under `~/.cache/degan`; created if missing.
 
     Raises:
         CacheError: the folder cannot be created.
@@ -38,10 +38,10 @@ def cache_folder(name: str) -> Path:
 
 @contextmanager
 def locked(path: Path, timeout_s: float, waiting_for: str) -> Iterator[None]:
-    """Fill a file of the cache alone: hold the lock file `path`, or wait for the process that does.
+    """Hold the lock file `path` while a cache entry is written; wait if another process holds it.
 
     Args:
-        path: the lock file; created where it is missing, and never removed.
+        path: the lock file; created if missing, and never removed.
         timeout_s: how long to wait while another process holds the lock.
         waiting_for: the other process's work, for the log and the error.
 
@@ -61,7 +61,7 @@ def locked(path: Path, timeout_s: float, waiting_for: str) -> Iterator[None]:
 
 
 def save_tensors(path: Path, tensors: dict[str, torch.Tensor], metadata: dict[str, str] | None = None) -> None:
-    """Write a safetensors file, readable as the umask says; safetensors alone lets only its owner read the file.
+    """Write a safetensors file, with the umask's permissions; safetensors itself makes it owner-only.
 
     Raises:
         OSError, safetensors.SafetensorError: the file cannot be written.

@@ -1,7 +1,7 @@
-"""The names under which a person knows degan's commands: hints have these words.
+"""Spells degan's commands in messages the way the user has called them.
 
-All texts name a command as `python -m launch local` or `python -m degan.generate`. The console script has the same
-commands as `degan local` and `degan generate`, and there the texts have these words. Its processes inherit them.
+The source writes `python -m launch local` or `python -m degan.generate`. Under the console script, messages say
+`degan local` and `degan generate` instead. Child processes inherit the spelling.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 VARIABLE = "DEGAN_CALLED"
 # Set for the worker of a site, whose user has an invitation, and neither settings nor a Redis. The value lists the
-# agreed settings in which the site departs from its invitation, with spaces between them.
+# agreed settings in which the site departs from its invitation, separated by spaces.
 INVITED = "DEGAN_INVITED"
 _COMMAND = re.compile(r"(?:\S*/)?python[0-9.]* -m (?:launch\b|degan\.(?=[a-z]))")
 _ARGUMENTS_OF_TRAIN = {"--resume latest": "resume=True", "--resume": "resume=True", "--out": "out="}
@@ -21,7 +21,7 @@ _OPTION = re.compile(rf"(?<!\S)(?:{'|'.join(_ARGUMENTS_OF_TRAIN)})(?![\w-])")
 
 
 def as_called(text: str) -> str:
-    """A text with each of degan's commands under the name by which degan was called."""
+    """Rewrite the commands in a text to the name by which degan was called."""
     name = os.environ.get(VARIABLE)
     if not name:
         return text
@@ -30,7 +30,7 @@ def as_called(text: str) -> str:
 
 @contextlib.contextmanager
 def called_as(name: str) -> Iterator[None]:
-    """A context in which hints have this name for degan, unless the user has called it by another."""
+    """A context in which messages use this name for degan, unless the user has called it by another."""
     if VARIABLE in os.environ:
         yield
         return
@@ -47,5 +47,5 @@ def resume_option() -> str:
 
 
 def as_arguments(text: str) -> str:
-    """A text whose advice names the arguments of `degan.train` instead of the options of a command."""
+    """Replace the command-line options in a text with the arguments of `degan.train`."""
     return _OPTION.sub(lambda found: _ARGUMENTS_OF_TRAIN[found[0]], text)

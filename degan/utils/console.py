@@ -1,4 +1,4 @@
-"""The frame of every command: a person's error is one line with exit code 2, and the standard streams always work.
+"""The wrapper of every command: a usage error is one line with exit code 2, and the standard streams always work.
 
 def main(argv: list[str]) -> int:
     return console.run("degan.generate", lambda: _generate(_parser().parse_args(argv)))
@@ -21,12 +21,12 @@ from degan.utils.spelling import near
 FIX = 2
 # The exit code of a worker that has lost all of its peers.
 ISOLATED = 3
-# As a shell counts the signals SIGINT and SIGPIPE.
+# A shell's exit codes for SIGINT and SIGPIPE.
 INTERRUPTED, NOBODY_READS = 130, 141
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser whose error is one line, without a password of the command line."""
+    """A parser whose errors are one line, with passwords removed."""
 
     def __init__(self, *words: Any, **named: Any) -> None:
         super().__init__(*words, **named)
@@ -44,14 +44,13 @@ class Parser(argparse.ArgumentParser):
 
 
 def run(name: str, command: Callable[[], int]) -> int:
-    """Run a command to its end.
+    """Run a command, and map its exceptions to exit codes.
 
     Args:
-        name: of the command, for the line of an error.
+        name: the prefix of error messages.
 
     Returns:
-        The exit code: the command's, 2 with one line where a person has to fix something, 130 after Ctrl-C, 141 where
-        nobody reads the command's output any more.
+        The command's exit code; 2 after a usage or OS error, 130 after Ctrl-C, 141 after a broken pipe.
     """
     open_streams()
     try:
@@ -70,7 +69,7 @@ def run(name: str, command: Callable[[], int]) -> int:
 
 
 def as_line(error: OSError) -> str:
-    """`FILE: No such file or directory`, of any error of the operating system; the words of a `UsageError`."""
+    """Format an OS error as `FILE: No such file or directory`, sanitised like a `UsageError`."""
     where = f"{error.filename}: " if error.filename is not None else ""
     return str(UsageError(f"{where}{error.strerror or error}"))
 
@@ -91,7 +90,7 @@ def _refuse(name: str, text: str) -> int:
 
 
 def _flush() -> None:
-    """Write out what was printed: at the end of the process Python would only complain about an error."""
+    """Flush stdout now: at exit, Python would only print a warning about a failure."""
     try:
         sys.stdout.flush()
     except OSError:
@@ -100,7 +99,7 @@ def _flush() -> None:
 
 
 def open_streams() -> None:
-    """Give a closed stream (`>&-`) /dev/null, before a file gets its number, and make every text printable."""
+    """Open /dev/null for closed streams (`>&-`) before a file takes their descriptor; make any text printable."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115

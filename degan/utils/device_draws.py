@@ -1,7 +1,7 @@
-"""Random tensors that user code makes on an accelerator, with the values that it would get on the CPU.
+"""Gives the random tensors that user code creates on an accelerator the values that they would have on the CPU.
 
-All workers must start with the same weights. Seeding each device would not do: from the same seed a GPU draws other
-numbers than a CPU, and than a GPU of another type.
+All workers must start with the same weights. Seeding each device would not do: from the same seed a GPU draws
+different numbers from a CPU, and from a GPU of another type.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _DrawnOnCpu(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        # Only the result tells the device, which may be a default one.
+        # The device may be a default, so only the result shows it.
         result = func(*args, **(kwargs := kwargs or {}))
         if getattr(func, "__name__", "") not in DRAWS or kwargs.get("generator") is not None:
             return result

@@ -1,11 +1,10 @@
-"""Become a command that dies with its parent: `python -I -S degan/utils/die_with_parent.py PARENT_PID COMMAND...`.
+"""Run a command that dies with its parent: `python -I -S degan/utils/die_with_parent.py PARENT_PID COMMAND...`.
 
-How it works. On Linux the wrapper asks the kernel to kill it when its parent ends (the request
-survives exec), checks that the parent has not ended already, and becomes the command. The process id stays
-the same, and nothing of the wrapper is left. Elsewhere the wrapper stays, runs the command as a child and
-checks its parent's id a few times a second.
+On Linux the wrapper asks the kernel to kill it when its parent exits (the request survives exec), checks that the
+parent is still alive, and execs the command under the same process ID. Elsewhere the wrapper runs the command as a
+child, and polls its parent's ID a few times a second.
 
-What always holds: when the launcher has ended, even by `kill -9`, the command ends too.
+Invariant: when the launcher exits, even by `kill -9`, so does the command.
 
 For the kernel the parent is a *thread*: a process must start this wrapper from its main thread.
 """
@@ -21,7 +20,7 @@ NOT_FOUND = 127
 
 
 def die_with_parent(parent: int) -> None:
-    """Ask Linux to kill this process when its parent ends; exit at once where the parent has ended already."""
+    """Ask Linux to kill this process when its parent exits; exit now if it already has."""
     import ctypes
 
     libc = ctypes.CDLL(None, use_errno=True)
@@ -35,7 +34,7 @@ def watch(parent: int, command: list[str]) -> int:
     """Run `command` as a child of this process, and kill it when `parent` ends: for systems without prctl.
 
     Returns:
-        The command's exit code, as a shell counts it (128 + n for signal n).
+        The command's exit code, as a shell reports it (128 + n for signal n).
     """
     import subprocess
 
@@ -52,7 +51,7 @@ def watch(parent: int, command: list[str]) -> int:
                 return 1
             continue
         if code < 0:
-            # End as the command did, so that the launcher sees a signal where there was one.
+            # Die by the same signal, so that the launcher sees it.
             signal.signal(-code, signal.SIG_DFL) if -code != signal.SIGKILL else None
             os.kill(os.getpid(), -code)
         return code if code >= 0 else 128 - code

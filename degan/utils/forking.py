@@ -1,7 +1,7 @@
-"""Forks of a process that has loaded torch and user code: how to make one, and when none would work.
+"""Forks of a process that has loaded torch and user code: how to create one, and when that cannot work.
 
-A file that a dataset keeps open (a raw file, tar, zip, npz, HDF5, sqlite) has one position for a process and its forks.
-A fork that moves the position makes the others read other samples, so each fork reopens such files.
+A file that a dataset keeps open (a raw file, tar, zip, npz, HDF5, sqlite) shares its offset with all forks.
+A fork that seeks would make the others read the wrong samples, so each fork reopens such files.
 
 On a machine with an accelerator the first backward pass starts autograd's threads, even if it runs on the CPU, and no
 later fork can run a backward pass. So a process that will fork does its own training `in_fork`.
@@ -29,12 +29,12 @@ CANNOT_REOPEN, CANNOT_TRAIN = 3, 4
 
 
 def fork(work: Callable[[], int]) -> int:
-    """Fork a process that does the work, ends with its exit code, and dies with this process; returns its pid.
+    """Fork a child that exits with the result of `work`, and dies with this process; returns its pid.
 
     Must be called from the main thread (see `degan.utils.die_with_parent`).
 
     Raises:
-        UsageError: the system gives no further process.
+        UsageError: the fork fails.
     """
     parent = os.getpid()
     for stream in (sys.stdout, sys.stderr):
@@ -64,12 +64,12 @@ def fork(work: Callable[[], int]) -> int:
 
 
 def wait_for(pid: int) -> int:
-    """The exit code of a child process; minus the number of the signal that ended it."""
+    """Wait for a child process; returns its exit code, or minus the number of the signal that killed it."""
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
 def in_fork(work: Callable[[], object], command: str = "degan") -> None:
-    """Do work that leaves its result on disk in a fork. If the fork fails, this process ends in the same way."""
+    """Run `work`, which must save its own result, in a fork. If the fork fails, this process exits in the same way."""
     code = wait_for(fork(lambda: console.run(command, lambda: 0 if work() else 0)))
     if code < 0:
         os.kill(os.getpid(), -code)
@@ -88,15 +88,15 @@ def descriptors() -> dict[int, int]:
 
 
 def open_anew() -> bool:
-    """Give this process a position of its own in each regular file that it has inherited and may read.
+    """Give this process its own offset in each readable regular file that it has inherited.
 
     Returns:
-        Whether the system opens each of them again; the others stay as they were.
+        Whether all could be reopened; the others are unchanged.
     """
     is_done = True
     for number, mode in descriptors().items():
         flags = fcntl.fcntl(number, fcntl.F_GETFL)
-        # Several processes write into one file, such as a log, in turn: they need its common position.
+        # Processes that write to one file, such as a log, need the shared offset.
         if not stat.S_ISREG(mode) or flags & os.O_ACCMODE == os.O_WRONLY:
             continue
         try:
@@ -111,7 +111,7 @@ def open_anew() -> bool:
 
 
 def why_not_forked(before: Container[int]) -> str:
-    """Why a fork of this process could not train, as in "has used CUDA"; "" where it could.
+    """Why a fork of this process could not train, such as "has used CUDA"; "" if it could.
 
     Args:
         before: the descriptors before user code ran.
@@ -130,7 +130,7 @@ def why_not_forked(before: Container[int]) -> str:
     opened = [mode for number, mode in descriptors().items() if number not in before]
     if any(stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) for mode in opened):
         return "keeps a connection open"
-    # The watch of a progress bar does no harm by its absence.
+    # A fork does not need tqdm's monitor thread.
     threads = [one for one in threading.enumerate() if type(one).__module__ != "tqdm._monitor"]
     if threads != [threading.main_thread()]:
         return "has started threads"
@@ -141,7 +141,7 @@ def why_not_forked(before: Container[int]) -> str:
 
 
 def _trial() -> int:
-    """Try in a fork what only a fork can tell. Reopening files in the parent would release its locks."""
+    """The checks that must run in a fork. Reopening files in the parent would release its locks."""
     import torch
 
     if not open_anew():

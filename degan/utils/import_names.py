@@ -1,8 +1,8 @@
 """The names `config`, `launch` and `peers` belong to the user's project, if it has modules of these names.
 
 degan installs three packages beside `degan`, and many projects have a `config.py` or a `launch.py`. Python has one
-module for each name, so degan gives way: its own package becomes `degan._launch` or `degan._peers`, and a wrapper of
-`__import__` sends the import statements of degan's own modules there. degan never imports `config`. The user's modules
+module for each name, so degan yields: its own package becomes `degan._launch` or `degan._peers`, and a wrapper of
+`__import__` redirects the imports of degan's modules there. degan never imports `config`. The user's modules
 are neither run nor removed, and in a project without such a module nothing is changed.
 """
 

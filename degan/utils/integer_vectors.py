@@ -1,4 +1,4 @@
-"""Integer vectors of an algorithm, carried in the float32 vectors that the runtime knows.
+"""Integer vectors of an algorithm, packed into the float32 vectors that the runtime handles.
 
 Each float32 carries three bytes below a fixed top byte. It is finite and about 1e-9, so it passes every check for bad
 values and adds nothing to a norm. The carrier's name, `indices:uint16:150`, says how to read it back, and tells the
@@ -30,7 +30,7 @@ def _is_integer(vector: object) -> bool:
 
 
 def packed(vectors: Named) -> Named:
-    """Vectors by name with carriers in the place of the integer ones; the argument itself where it has none."""
+    """Replace the integer vectors with carriers; returns the argument itself if it has none."""
     if not isinstance(vectors, Mapping) or not any(map(_is_integer, vectors.values())):
         return vectors
     found = {}

@@ -1,7 +1,7 @@
-"""The one way to lock: a file that the operating system locks for as long as it is open.
+"""File locks, which the operating system holds for as long as the file is open.
 
-The lock holds among processes and among threads, and on NFS for all hosts. However a process ends, also by `kill -9`,
-the system closes its files.
+They work between processes, between threads, and on NFS between hosts. A process releases its locks however it exits,
+even by `kill -9`.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ class NoLocksError(OSError):
 
 
 def acquire(path: Path, timeout_s: float = 0.0, on_wait: Callable[[], None] = lambda: None) -> IO[str] | None:
-    """Lock a file, which is made where it is missing. Its holder may write in it, and may remove it before closing it.
+    """Lock a file, creating it if missing. The holder may write to it, and may remove it before closing it.
 
     Args:
-        timeout_s: how long to wait while another one holds the file.
+        timeout_s: how long to wait for another holder.
         on_wait: called once, before the wait.
 
     Returns:
-        The open file; None where another one still holds it.
+        The open file; None after the timeout.
 
     Raises:
         NoLocksError: the file system has no locks.
@@ -47,7 +47,7 @@ def acquire(path: Path, timeout_s: float = 0.0, on_wait: Callable[[], None] = la
 
 
 def is_locked(path: Path) -> bool:
-    """Whether a process has locked a file, on this host or, where the file system tells, on another one."""
+    """Whether a process has locked a file, on this host or, if the file system reports it, on another."""
     try:
         with open(path, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -68,7 +68,7 @@ def _try_to_lock(path: Path) -> IO[str] | None:
         except OSError as error:
             raise NoLocksError(error.errno, error.strerror, str(path)) from None
         if not os.fstat(file.fileno()).st_nlink:
-            # The holder before has removed the file since it was opened here.
+            # The previous holder has removed the file since it was opened here.
             return None
         stack.pop_all()
         return file

@@ -1,14 +1,14 @@
-"""The one way to log: lines for a person go through `logging` to the screen and to a run folder's log.txt.
+"""Logging: messages for the user go through `logging` to the terminal and to a run folder's log.txt.
 
 | kind | what |
 | --- | --- |
 | stage | work before the first step; `info` of a module's `logging.getLogger(__name__)` |
-| progress | the step and its figures |
+| progress | the step and its statistics |
 | event | everything else that happens: peers that come and go, waits, saves, the end |
-| warning, error | what a person should look at, and what has ended the command |
+| warning, error | what the user should check, and what has ended the command |
 
-`--quiet` is the level of the screen's handler, and `--log-json` its format; log.txt always has all lines as text.
-A screen whose reader has gone (`| head`, a dropped ssh) and a log.txt on a full disk never end a command.
+`--quiet` is the level of the terminal's handler, and `--log-json` its format; log.txt always has all lines as text.
+Neither a broken pipe (`| head`, a dropped ssh) nor a full disk under log.txt ends a command.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from degan.utils.command_names import as_called
 from degan.utils.console import to_nowhere
 
 LOG = "log.txt"
-# Beside a log: its starts and ends for programs; see `degan.storage.runs.events`.
+# The machine-readable start and end events, next to a log; see `degan.storage.runs.events`.
 EVENTS = "events.jsonl"
 EventName = Literal["started", "finished", "stopped", "failed", "lost", "warning"]
 # What a worker does instead of training steps.
@@ -50,7 +50,7 @@ _DATE = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 
 
 def dated(text: str) -> str:
-    """The lines of a text with the present date and time, each with a line end."""
+    """Prefix each line with the current date and time, and end it with a newline."""
     now = time.strftime("%Y-%m-%d %H:%M:%S")
     return "".join(f"{now} {line}\n" for line in text.splitlines())
 
@@ -61,7 +61,7 @@ def undated(line: str) -> str:
 
 
 def for_json(value: Any) -> Any:
-    """A value in which each float that is not finite is None, because JSON has no such number."""
+    """Replace non-finite floats with None, because JSON cannot represent them."""
     if isinstance(value, dict):
         return {key: for_json(one) for key, one in value.items()}
     if isinstance(value, list):
@@ -110,7 +110,7 @@ class Screen(logging.Handler):
     """Prints each line as it is: warnings and errors to standard error, the others to standard output.
 
     Args:
-        stream: takes all lines in the place of both.
+        stream: receives all lines instead.
     """
 
     def __init__(self, stream: TextIO | None = None):
@@ -125,7 +125,7 @@ class Screen(logging.Handler):
 
 @contextlib.contextmanager
 def surviving(stream: TextIO) -> Iterator[None]:
-    """A context for writing to a stream. Where the stream takes nothing any more, it leads to /dev/null afterwards."""
+    """A context for writing to a stream. If the write fails, the stream is redirected to /dev/null."""
     try:
         yield
     except (OSError, ValueError):
@@ -134,13 +134,13 @@ def surviving(stream: TextIO) -> Iterator[None]:
 
 
 class LogFile(logging.Handler):
-    """Appends dated lines to a file. It keeps the lines that come before the file is known.
+    """Appends dated lines to a file. It buffers lines until the file is known.
 
     Args:
-        warn: is told once that the file cannot be written.
+        warn: called once if the file cannot be written.
 
     Attributes:
-        path: None before the file is known, and where there is none.
+        path: None before the file is known, and if there is no file.
     """
 
     def __init__(self, warn: Callable[[str], None]):
@@ -150,7 +150,7 @@ class LogFile(logging.Handler):
         self._earlier: list[str] | None = []
 
     def move_to(self, path: Path | None) -> None:
-        """Write to this file from now on, the kept lines first; with None to no file."""
+        """Write to this file from now on, starting with the buffered lines; None disables the file."""
         self.acquire()
         try:
             earlier = "".join(self._earlier or [])
@@ -175,12 +175,12 @@ class LogFile(logging.Handler):
 
 
 class Log:
-    """The lines of one command or one worker. Any thread may call it.
+    """The log of one command or one worker. Thread-safe.
 
-    A process may have several workers, each with its own log.txt, so each has a logger outside the process's tree.
+    A process may have several workers, each with its own log.txt, so each has a logger outside the global hierarchy.
 
     Args:
-        screen: the handler for the screen; a plain `Screen` by default.
+        screen: the handler for the terminal; a plain `Screen` by default.
     """
 
     def __init__(self, screen: logging.Handler | None = None):
@@ -207,8 +207,8 @@ class Log:
         return self._file.path
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:
-        """Show and log a text; the fields are its values for a program."""
-        # Not `Logger.log`: a person's own code may call `logging.disable`.
+        """Show and log a text; `fields` go into the JSON format."""
+        # Not `Logger.log`: user code may call `logging.disable`.
         self._logger.handle(self._record(kind, text, fields))
 
     def log(self, text: str) -> None:
@@ -227,7 +227,7 @@ class Log:
         """Record an event for programs; no effect before there is a file.
 
         Args:
-            worker: whom an event of the launcher is about.
+            worker: the worker that a launcher's event concerns.
             why: for the user; its first line is kept.
         """
         line: dict[str, Any] = {}
@@ -247,7 +247,7 @@ class Log:
 
     def _append_event(self, event: str, fields: dict[str, Any]) -> None:
         if self._events is not None:
-            # The log beside it has warned of a full disk.
+            # The text log has already warned of a full disk.
             with contextlib.suppress(OSError):
                 append_json(self._events, {"event": event, "time_s": round(time.time(), 3)} | fields)
 
@@ -264,7 +264,7 @@ class Log:
         """A context in which the loggers of degan's modules, and Python's warnings where they are captured, write here.
 
         Args:
-            is_thread_only: only what the calling thread logs, because other threads have logs of their own.
+            is_thread_only: forward only the calling thread's records, because other threads have logs of their own.
         """
         handler = _Forward(self, threading.get_ident() if is_thread_only else None)
         _LOGGERS.attach(handler)
@@ -280,7 +280,7 @@ class Log:
 
 
 class _Forward(logging.Handler):
-    """Hands the records of the process's loggers to a log: all of them, or those of one thread."""
+    """Forwards the records of the process's loggers to a log: all of them, or those of one thread."""
 
     def __init__(self, log: Log, thread: int | None):
         super().__init__()

@@ -1,7 +1,4 @@
-"""The memory of this host, asked before something large is made.
-
-The system ends a process that has none left, without a word.
-"""
+"""Checks the available memory before a large allocation, because the OOM killer gives no message."""
 
 from __future__ import annotations
 
@@ -18,11 +15,7 @@ HOST, GROUP, LIMITS = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/s
 
 
 def free_bytes() -> int | None:
-    """The memory that this process can have at most: free on the host, and allowed to its control group (version 2).
-
-    Returns:
-        None where the system does not tell.
-    """
+    """The smaller of the host's available memory and this process's cgroup v2 limit; None if unknown."""
     bounds = []
     try:
         lines = HOST.read_text(encoding="ascii").splitlines()
@@ -37,20 +30,20 @@ def free_bytes() -> int | None:
 
 
 def shared_bytes(shape: Sequence[int]) -> np.ndarray:
-    """Zeros, uint8, that this process and its later forks have in common. A page takes memory once it is used."""
+    """A uint8 array of zeros that this process shares with its later forks. Pages are allocated on first use."""
     size = math.prod(shape)
     return np.frombuffer(mmap.mmap(-1, max(1, size)), np.uint8, size).reshape(shape)
 
 
 def check(needed_bytes: int, what: str, fix: str) -> None:
-    """Refuse something that is larger than the free memory.
+    """Refuse an allocation that is larger than the free memory.
 
     Args:
-        what: the thing, with its size: `60,000 images of 1024 x 1024`.
-        fix: how it becomes smaller.
+        what: what is allocated, with its size: `60,000 images of 1024 x 1024`.
+        fix: how to make it smaller.
 
     Raises:
-        UsageError: there is less memory.
+        UsageError: there is not enough memory.
     """
     free = free_bytes()
     if free is not None and needed_bytes > free:

@@ -1,4 +1,4 @@
-"""Paths as a person writes them: `~` is the home folder, which not every user of a machine has."""
+"""Paths from the user, in which `~` is the home folder. Not every account has one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def expand(path: str | Path, where: str) -> Path:
     """The path with `~` and `~user` replaced.
 
     Args:
-        where: the setting, the option or the variable with the path.
+        where: the setting, option or variable that has the path, for the error.
 
     Raises:
         UsageError: the home folder is not known: HOME is not set, and the user has no entry in the passwd file.
@@ -27,11 +27,10 @@ def run_folder(given: str | None, name: str) -> Path:
 
     Args:
         given: the value of `--out`, or None.
-        name: of the experiment.
+        name: the experiment's name.
 
     Raises:
-        UsageError: no home folder is known for the path, or the path is no UTF-8: the library that writes checkpoints
-            takes no other.
+        UsageError: no home folder is known for the path, or it is not valid UTF-8, which safetensors requires.
     """
     folder = expand(given, "--out") if given else Path("runs") / name
     try:

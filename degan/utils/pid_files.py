@@ -1,8 +1,8 @@
 """Files that a process holds while it lives: the `pid` of a worker or a server.
 
-How it works. The process writes its id into the file, and keeps the file open and locked. `holder` looks whether the
-process with that id has this very file open. No clock takes part: a file's time may be that of another machine, and a
-process id is given out again. However a process ends, the system closes its files.
+The process writes its ID into the file, and keeps the file open and locked. `holder` checks whether the process with
+that ID has this very file open, because IDs are reused. It uses no timestamps, which may come from another machine's
+clock. However a process exits, the system closes its files.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import IO
 
 from degan.utils.locks import NoLocksError, acquire, is_locked
 
-# A look at a file, as by a page of the run, locks it for a moment.
+# A check of the lock, such as by a report, holds it for a moment.
 PATIENCE_S = 0.2
 
 
@@ -21,7 +21,7 @@ def hold(path: Path) -> IO[str] | None:
     """Write this process's id into a file, and hold the file until the returned object is closed.
 
     Returns:
-        None where another process holds the file: `holder` names it, if it is one of this host.
+        None if another process holds the file; `holder` names it if it is on this host.
 
     Raises:
         OSError: the file cannot be written.
@@ -46,13 +46,13 @@ def hand_over(file: IO[str], pid: int) -> None:
 
 
 def holder(path: Path) -> int | None:
-    """The process of this host that holds a file; None where there is none."""
+    """The process of this host that holds a file; None if there is none."""
     try:
         pid, held = int(path.read_text(encoding="ascii")), path.stat()
     except (OSError, ValueError):
         return None
     try:
-        # Without /proc, or where the process is another user's, only the lock tells.
+        # Without /proc, or for another user's process, only the lock can be checked.
         files = os.listdir(f"/proc/{pid}/fd") if os.path.isdir("/proc/self/fd") else None
     except PermissionError:
         files = None

@@ -1,6 +1,6 @@
-"""Seeds for one purpose each, spawned from the experiment's, and the generators of numpy and Python in a process.
+"""Derives per-purpose seeds from the experiment's seed, and seeds the global generators of numpy and Python.
 
-Of degan only a pause before a new connection draws from their global generators. A person's own networks and data may.
+degan itself uses those only for the delay before a reconnect, but custom networks and datasets may use them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def spawn_seed(seed: int, *path: int | str) -> int:
 
 
 def seed_libraries(seed: int, others: Iterable[Any] = ()) -> None:
-    """Let the global generators of numpy and of Python begin at a seed, and each of the others at one of its own.
+    """Seed the global generators of numpy and Python, and each of `others` with its own derived seed.
 
     Args:
         others: generators of numpy, Python or torch.
@@ -45,7 +45,7 @@ def _seed_each(seed: int, generators: Iterable[Any]) -> None:
 
 @contextlib.contextmanager
 def generators_seeded(seed: int, generators: Sequence[Any]) -> Iterator[None]:
-    """A context in which generators of numpy, Python or torch begin at a seed; their states are restored afterwards."""
+    """A context in which generators of numpy, Python or torch are seeded; their states are restored afterwards."""
     with contextlib.ExitStack() as stack:
         for one in generators:
             if isinstance(one, np.random.Generator):
@@ -59,7 +59,7 @@ def generators_seeded(seed: int, generators: Sequence[Any]) -> Iterator[None]:
 
 
 def libraries_aside() -> Callable[[], None]:
-    """Copy the states of both generators; returns the function that brings them back."""
+    """Save the states of both global generators; returns a function that restores them."""
     python, numpy = random.getstate(), np.random.get_state()
 
     def bring_back() -> None:
@@ -71,11 +71,11 @@ def libraries_aside() -> Callable[[], None]:
 
 @contextlib.contextmanager
 def libraries_seeded(seed: int) -> Iterator[None]:
-    """A context in which both generators begin at a seed; their states are restored afterwards.
+    """A context in which both global generators are seeded; their states are restored afterwards.
 
-    `np.random.default_rng()` is no exception there: without a seed it asks `randbits` for one.
+    `np.random.default_rng()` is covered too: without a seed it takes one from `randbits`.
     """
-    # numpy's types do not have this name.
+    # numpy's type stubs lack this name.
     names = vars(bit_generator)
     bring_back, randbits = libraries_aside(), names["randbits"]
     seed_libraries(seed)

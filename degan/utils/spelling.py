@@ -7,5 +7,5 @@ from collections.abc import Iterable
 
 
 def near(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
-    """The known word that is most like this one; "" for none."""
+    """The closest known word; "" if none is close."""
     return next(iter(difflib.get_close_matches(word, sorted(known), n=1, cutoff=cutoff)), "")

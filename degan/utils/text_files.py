@@ -1,7 +1,7 @@
-"""Text files as people save them: any line ends, UTF-8 or UTF-16. Every text of a person is read here.
+"""Reads all of the user's text files: any line endings, UTF-8 or UTF-16.
 
-A text in a legacy code page (Windows-1252, GBK, ...) looks like any other one, and each page reads it differently. So a
-byte that is no UTF-8 is refused, with its line and the fix.
+Legacy code pages (Windows-1252, GBK, ...) cannot be told apart, and each decodes a file differently. So invalid UTF-8
+is refused, with its line and the fix.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 
-# The mark of UTF-32 begins with that of UTF-16. That of UTF-8 is a character, and removed with all of its kind.
+# The BOM of UTF-32 begins with that of UTF-16. The BOM of UTF-8 decodes to U+FEFF, which is removed afterwards.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -22,7 +22,7 @@ _MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 
-# A cell with an error of a spreadsheet is no comment.
+# A spreadsheet's error value is not a comment.
 _COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
 
 
@@ -30,14 +30,14 @@ def read(path: Path, where: str, most_bytes: int = -1) -> str:
     """The text of a file, with `\\n` as the end of each line.
 
     Args:
-        where: the beginning of each message; the file, behind the setting or the option that names it.
+        where: the prefix of error messages: the setting or option, and the file.
         most_bytes: a larger file is refused; -1 for no limit.
 
     Raises:
-        UsageError: the file cannot be read, is too large, or is no text in UTF-8 or UTF-16.
+        UsageError: the file cannot be read, is too large, or is not UTF-8 or UTF-16 text.
     """
     try:
-        # Of a pipe or a device the end may never come.
+        # A pipe or a device may never end.
         if path.exists() and not path.is_file():
             raise UsageError(f"{where}: this is not a file")
         with open(path, "rb") as file:
@@ -52,7 +52,7 @@ def read(path: Path, where: str, most_bytes: int = -1) -> str:
 
 
 def decoded(content: bytes, where: str) -> str:
-    """The text of a file's content; as `read`."""
+    """Decode a file's content as `read` does."""
     mark, encoding = next(((mark, name) for mark, name in _MARKS if content.startswith(mark)), (b"", ""))
     encoding = encoding or _without_mark(content)
     if encoding == "utf-8" and b"\0" in content:
@@ -68,12 +68,12 @@ def decoded(content: bytes, where: str) -> str:
             f"{where}: cannot read line {line}: the byte {content[start]:#x} is not UTF-8; the file is in a legacy "
             "code page, such as Windows-1252; save the file as UTF-8"
         ) from None
-    # Files with a mark each that were joined to one have marks in the middle.
+    # Concatenated files have BOMs in the middle.
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _without_mark(content: bytes) -> str:
-    """The encoding of a text without a mark. In UTF-16 every second byte of a first line in ASCII is 0."""
+    """The encoding of a text without a BOM. In UTF-16 every second byte of a first line in ASCII is 0."""
     first = content[:4]
     if len(content) % 2 == 0 and first:
         if not any(first[1::2]) and all(first[::2]):
@@ -84,18 +84,18 @@ def _without_mark(content: bytes) -> str:
 
 
 def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int, list[str]]]:
-    """The rows of a table: the number of the line, and the cells without blanks around them, up to the last filled one.
+    """The rows of a table: each line number with its stripped cells, up to the last non-empty one.
 
-    A line without a value is no row, and neither is a comment, which begins with `#`.
+    Empty lines and comments, which begin with `#`, are skipped.
 
     Args:
-        text: as of `read`.
-        where: the beginning of a message.
-        separators: those that the table may have. The one that cuts its first lines into most cells counts, so a comma
-            may also be in a number. A blank stands for any number of blanks and tabs.
+        text: as `read` returns it.
+        where: the prefix of error messages.
+        separators: the candidates. The one that splits the first lines into the most cells is used, so numbers may
+            have a decimal comma. A space stands for any whitespace.
 
     Raises:
-        UsageError: a quotation has no end.
+        UsageError: a quote is not closed.
     """
     lines = text.split("\n")
     first = [line for line in lines[:1000] if line.strip() and not line.startswith("#")][:100]

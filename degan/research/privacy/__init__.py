@@ -1,13 +1,14 @@
-"""The guarantee of gossip's noise, computed from the settings alone: no torch, no bus, no run.
+"""Differential privacy: noisy sums with their recipes and ledger (`privacy.epsilon`), and the accountant of gossip.
 
-`accounting` turns an experiment into an `account`. Two figures of an account answer two questions:
+For `privacy.epsilon`, start with `noisy_sum` and `recipe`. The accountant uses the settings alone: no torch, no bus, no
+run. `accounting` turns an experiment into an `account`, which has two results:
 
-* `together`: what all other workers learn about one worker, if they put all that they receive together. It holds
-  whatever the workers compute from what they receive. So it is the guarantee.
-* `pairs`: what one worker sees of another one by itself. `view` is one step as it sees it, and `exposure` adds up the
-  steps. It holds where the updates of the others do not depend on what the worker has sent; a worker that reacts may
-  pass on more.
+* `together`: what all other workers learn about one worker if they pool all that they receive. It holds whatever they
+  compute from it, so it is the guarantee.
+* `pairs`: what one worker alone learns about another. `view` is one step as it sees it, and `exposure` composes the
+  steps. It holds only if the others' updates do not depend on what the worker has sent; a worker that reacts may pass
+  on more.
 
-Two data sets are neighbours where they differ in the shard of one worker, in any way. Its clipped update then differs
-by at most 2 clip in each step.
+For gossip, two datasets are neighbours if they differ in one worker's shard, in any way. Its clipped update then
+differs by at most 2 clip in each step.
 """

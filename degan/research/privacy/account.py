@@ -1,4 +1,4 @@
-"""The figures of an account: epsilon of each pair of workers, by distance, and of the worst."""
+"""The results of the gossip accountant: epsilon for each pair of workers, by distance, and for the worst pair."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 from degan.research.privacy.gaussian import epsilon_of, mu_of
 from degan.research.privacy.releases import OF_GOSSIP, Releases
 
-# The values of epsilon for which an account names the noise.
+# The values of epsilon for which an account reports the noise needed.
 WANTED = (1.0, 3.0, 10.0)
 
 
@@ -29,17 +29,16 @@ class Account:
     """The guarantee of a run's noise at `delta`.
 
     Attributes:
-        noise, std, clip, steps: of the settings.
-        every: the data that differ enter in each `every`-th step.
+        noise, std, clip, steps: from the settings.
+        every: the protected data is used in every `every`-th step.
         releases: in each step.
-        together: the signal mu (`degan.research.privacy.gaussian`) that all others together have of a worker; infinite
-            where
-            nothing is guaranteed.
-        gaps: reasons for which nothing is guaranteed, as sentences.
-        pairs: float64 (workers, workers), mu that worker [, j] has of worker [i]; None where they are not computed.
-        why: the reason for that.
+        together: the Gaussian privacy parameter mu of a worker against all others together; infinite if nothing is
+            guaranteed.
+        gaps: the reasons why nothing is guaranteed, as sentences.
+        pairs: float64 (workers, workers), mu of worker i (row) against worker j (column); None if not computed.
+        why: the reason why `pairs` is None.
         distances: float64 (workers, workers), edges between two workers.
-        coalition: the workers that learn most about a common neighbour, where they were looked for.
+        coalition: the workers that learn most about a common neighbour, if requested.
     """
 
     noise: str
@@ -58,7 +57,7 @@ class Account:
 
     @property
     def change(self) -> float:
-        """The length of the largest change of a clipped update, in units of `std`; infinite without a clip."""
+        """The norm of the largest change of a clipped update, in units of `std`; infinite without a clip."""
         return 2 * self.clip / self.std if self.clip else math.inf
 
     @property
@@ -94,13 +93,13 @@ class Account:
 
     @property
     def std_for(self) -> dict[float, float]:
-        """By epsilon, the `std` that guarantees it against all others together; empty where no `std` does."""
+        """By epsilon, the `std` that guarantees it against all others together; empty if no `std` does."""
         if self.gaps or math.isinf(self.together):
             return {}
         return {epsilon: self.std * self.together / mu_of(epsilon, self.delta) for epsilon in WANTED}
 
     def as_record(self) -> dict[str, Any]:
-        """The figures for JSON; None for an infinite one."""
+        """The results for JSON, with None for infinite values."""
 
         def plain(value: Any) -> Any:
             match value:

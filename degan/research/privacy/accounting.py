@@ -1,8 +1,8 @@
 """The account of an experiment: what the noise of its gossip guarantees.
 
-Another algorithm on the same graph may exchange several vectors, several times in a step, and make anything of its
-data. All that leaves a worker is clipped and gets noise, so each vector of each exchange is a release of its own, at
-most 2 clip apart. The releases add up against all others together. What the graph hides from a single worker depends
+Another algorithm on the same graph may exchange several vectors, several times in a step, and use its data in any
+way. All that leaves a worker is clipped and gets noise, so each vector of each exchange is a release of its own, at
+most 2 clip apart. The releases compose against all others together. What the graph hides from a single worker depends
 on the algorithm, and is unknown.
 """
 
@@ -45,14 +45,14 @@ def account(
 
     Args:
         delta: above 0 and below 1.
-        every: the data that differ enter in each `every`-th step alone.
-        coalition: look for the worst so many neighbours of one worker; 0 for none.
-        wait_s: the time after which the account is left without the figures of pairs.
+        every: the protected data is used only in every `every`-th step.
+        coalition: find the worst coalition of this many neighbours of one worker; 0 for none.
+        wait_s: the time limit, after which the account is returned without `pairs`.
         releases: of an algorithm that is not gossip.
 
     Raises:
-        UsageError: there is no such graph, or a sample goes on into all later steps.
-        TooLongError: `wait_s` is over before the guarantee is known.
+        UsageError: the graph is invalid, or `every` is above 1 and a sample affects all later steps.
+        TooLongError: `wait_s` has passed before the guarantee is known.
     """
     deadline, noise = Deadline(wait_s), noise_of(settings)
     if noise is None:
@@ -90,7 +90,7 @@ def account(
         return replace(found, together=found.change * signal, why=why)
     graph = graph_of(settings)
     mixing, absences = _mixing(settings, graph), _absences(settings, deadline)
-    # The noise of zip depends on the weights, and such a graph has other weights in each round.
+    # The noise of zip depends on the weights, and a dynamic graph changes them in each round.
     is_known = found.noise != "zip" or not graph.is_dynamic
     signal = together(mixing, found.steps, every, absences, deadline) if is_known else math.inf
     found = replace(found, together=found.change * signal)
@@ -98,7 +98,7 @@ def account(
         return replace(found, why=why)
     try:
         seen = Seen(mixing, found.steps, every, absences, deadline)
-        # One worker never learns more than all together, but for the rounding.
+        # One worker never learns more than all together, except by rounding.
         pairs = np.minimum(found.change * seen.pairs(), found.together)
         worst = seen.worst(coalition) if coalition else None
     except TooLongError:
@@ -109,7 +109,7 @@ def account(
 
 
 def _gaps(settings: Experiment) -> tuple[str, ...]:
-    """The reasons for which nothing is guaranteed."""
+    """The reasons why nothing is guaranteed."""
     noise = noise_of(settings)
     found = {
         "mode.noise.clip is 0, so an update may have any length": not noise.clip,
@@ -123,7 +123,7 @@ def _gaps(settings: Experiment) -> tuple[str, ...]:
 
 
 def _unknown(settings: Experiment, graph: Graph) -> str:
-    """The reason for which the figures of pairs cannot be computed; "" where they can."""
+    """Why the epsilons of pairs cannot be computed; "" if they can."""
     mode = settings.mode_as(Gossip)
     if graph.is_dynamic:
         return "the graph changes, and any worker may read any other"
@@ -150,7 +150,7 @@ def _distances(weights: np.ndarray) -> np.ndarray:
 
 
 def _absences(settings: Experiment, deadline: Deadline) -> list[frozenset[int]]:
-    """The workers that sit out each step; empty where no worker ever does."""
+    """The workers that sit out each step; empty if no worker ever does."""
     dropout = settings.mode_as(Gossip).dropout
     if not dropout.rate:
         return []
@@ -165,10 +165,10 @@ def _absences(settings: Experiment, deadline: Deadline) -> list[frozenset[int]]:
 def together(
     mixing: Mixing, steps: int, every: int = 1, absences: Sequence[Collection[int]] = (), deadline: Deadline = NEVER
 ) -> float:
-    """The signal that all other workers together have of the worst worker, for a change as long as `std`.
+    """mu of the worst worker against all others together, for a change of norm `std`.
 
-    They know the whole state of the worker before each step, up to the noise that it has kept to itself. So nothing is
-    left of the graph but the weights of zip. Raises TooLongError: the deadline has passed.
+    They know the whole state of the worker before each step, up to the noise that it has kept to itself. So the graph
+    matters only through the weights of zip. Raises TooLongError: the deadline has passed.
     """
     enters = np.arange(steps) % every == 0
     if mixing.noise != "zip":
@@ -188,7 +188,7 @@ def together(
 
 
 def _of_one_vector(noise: str, enters: np.ndarray) -> float:
-    """The signal of all releases of one vector; `enters` tells in which of them the data that differ have a part."""
+    """mu of all releases of one vector; `enters` marks those that use the protected data."""
     if noise == "anticorrelated":
         # The sum of all that a worker has added has the noise of the newest release alone.
         return float(np.sqrt((np.cumsum(enters) ** 2.0).sum()))
@@ -196,7 +196,7 @@ def _of_one_vector(noise: str, enters: np.ndarray) -> float:
 
 
 def _clearness(mixing: Mixing, worker: int) -> float:
-    """How well the messages of zip to all neighbours show the state of a worker: 1 / the variance of the best guess."""
+    """The precision (1 / variance) of the best estimate of a worker's state from its zip messages to all neighbours."""
     noises = mixing.noises(worker)
     sent = np.delete(noises, worker, axis=0)
     sent = sent[sent.any(axis=1)]
@@ -204,22 +204,22 @@ def _clearness(mixing: Mixing, worker: int) -> float:
 
 
 class Seen:
-    """The signal that one worker, or a few together, have of the others, for changes as long as `std`.
+    """mu of each worker against one attacker or a coalition, for changes of norm `std`.
 
     Args:
         absences: the workers that sit out each step; empty for none.
-        deadline: for all figures. After it every method raises TooLongError.
+        deadline: for all results. After it every method raises TooLongError.
     """
 
     def __init__(self, mixing: Mixing, steps: int, every: int, absences: Sequence[Collection[int]], deadline: Deadline):
         self._mixing, self._steps, self._every, self._absences = mixing, steps, every, absences
         self._deadline = deadline
         weights = mixing.weights
-        # On such a graph all workers see the same, one place further.
+        # On a circulant graph each worker's view is a rotation of the first one's.
         self._is_circulant = not absences and np.allclose(weights, np.roll(weights, (1, 1), (0, 1)))
 
     def by(self, attackers: Collection[int]) -> np.ndarray:
-        """The signal that the attackers have of each worker, float64 (workers,); 0 for themselves."""
+        """mu of each worker against the attackers, float64 (workers,); 0 for themselves."""
         views: dict[Collection[int], View] = {}
 
         def view(step: int) -> View:
@@ -234,7 +234,7 @@ class Seen:
         return found
 
     def pairs(self) -> np.ndarray:
-        """float64 (workers, workers): the signal that worker [, j] has of worker [i]."""
+        """float64 (workers, workers): mu of worker i (row) against worker j (column)."""
         workers = range(len(self._mixing.weights))
         if self._is_circulant:
             first = self.by([0])
@@ -242,9 +242,9 @@ class Seen:
         return np.array([self.by([worker]) for worker in workers]).T
 
     def worst(self, size: int) -> Worst | None:
-        """Of all groups of `size` neighbours of one worker the one that learns most about any worker, with its signal.
+        """The coalition of `size` neighbours of one worker that learns most about any worker, with its mu.
 
-        None where no worker has so many neighbours.
+        None if no worker has that many neighbours.
         """
         edges = (self._mixing.weights > 0) & ~np.identity(len(self._mixing.weights), dtype=bool)
         near = [np.flatnonzero(row).tolist() for row in (edges[:1] if self._is_circulant else edges)]

@@ -24,7 +24,7 @@ RATE, MOMENTUM, CLIP = 3.0, 0.9, 0.2
 
 
 class ClassifierRecipe(Recipe):
-    """For the shape and the backbone of this network, which it does not change."""
+    """Takes its shapes and backbone from `network`, which it does not modify."""
 
     def __init__(self, network: PrivateNetwork):
         self._network, self._shape = network, (network.head.out_features, FEATURES + 1)

@@ -1,4 +1,4 @@
-"""The signal that attackers have of each worker after a whole run: exact, by a Kalman filter.
+"""The exact privacy parameter mu of each worker against given attackers after a run, by a Kalman filter.
 
 The attackers know all updates but those of one worker u. These are g, or they are g + h_t d with a known d. The best
 test compares what the attackers see with their prediction. Each step adds the squared error of the prediction, in units
@@ -6,9 +6,9 @@ of its noise:
 
     mu^2 = (|d| / std)^2 h' A_u' (B B')^+ A_u h      where A g + B z is all that they have seen
 
-A and B are never built. `exposure` returns mu for |d| = std. The figure is for the worse one of two changes: the same d
+A and B are never built. `exposure` returns mu for |d| = std. The result is for the worse of two changes: the same d
 in each step, and a d whose sign alternates. The first shows more at distant workers, which see averages, and the second
-at neighbours. Other changes of the same length give at most a few per cent more (`tests/degan/research/privacy`
+at neighbours. Other changes of the same norm give at most a few per cent more (`tests/degan/research/privacy`
 compares).
 """
 
@@ -24,18 +24,18 @@ from degan.research.privacy.view import View
 
 # Less noise than this, relative to the others', is rounding.
 ROUNDING = 1e-10
-# A signal that is larger where there is no noise shows the updates themselves.
+# A larger signal in a noise-free direction reveals the updates exactly.
 SHOWS = 1e-5
-# Two steps with a smaller difference are the same.
+# Two steps with a smaller difference count as a steady state.
 STEADY = 1e-7
 
 
 class Deadline:
-    """The time until which figures may be computed.
+    """The time until which the accountant may compute.
 
     Args:
-        wait_s: from now on.
-        clock: seconds that only rise.
+        wait_s: seconds from now.
+        clock: a monotonic clock, in seconds.
     """
 
     def __init__(self, wait_s: float = math.inf, clock: Callable[[], float] = time.monotonic):
@@ -57,19 +57,19 @@ NEVER = Deadline()
 def exposure(
     view: Callable[[int], View], workers: int, steps: int, every: int = 1, *, is_fixed: bool, deadline: Deadline
 ) -> np.ndarray:
-    """mu of each worker's updates, float64 (workers,), where a change of the updates is as long as `std`.
+    """mu of each worker's updates, float64 (workers,), for a change of the updates of norm `std`.
 
     Args:
-        view: of a step, from 0 on.
+        view: returns the view of a step, counted from 0.
         every: the updates change in each `every`-th step, from the first one on.
-        is_fixed: whether `view` is the same in all steps. What a step adds then becomes constant, and the rest of the
-            steps is multiplied out.
+        is_fixed: whether `view` is the same in all steps. What a step adds then becomes constant, and the remaining
+            steps are extrapolated.
 
     Raises:
         TooLongError: the deadline has passed.
     """
     one, nothing = np.identity(workers), np.zeros((workers, workers))
-    # Of the attackers' prediction: its covariance, and the error that the change of each worker has brought.
+    # The covariance of the attackers' prediction, and the error that each worker's change causes in it.
     unsure, error = nothing, np.hstack([nothing, nothing])
     found, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
     is_revealed = np.zeros(2 * workers, dtype=bool)

@@ -1,6 +1,6 @@
-"""The Gaussian mechanism: the epsilon of a signal in normal noise.
+"""The Gaussian mechanism: conversions between mu and (epsilon, delta).
 
-An attacker has to tell N(0, 1) from N(mu, 1). Everything that a run reveals comes down to this one number: its Renyi
+An attacker has to distinguish N(0, 1) from N(mu, 1). All that a run reveals reduces to this one number: its Renyi
 divergence of order alpha is alpha mu^2 / 2, and two runs on the same data have sqrt(mu_1^2 + mu_2^2) together.
 
 Sources: Balle and Wang, "Improving the Gaussian Mechanism for Differential Privacy" (ICML 2018), theorem 8; Dong, Roth
@@ -16,12 +16,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.special import erfcx, ndtr
 
-# Halvings of an interval, after which only the rounding of float64 is left.
+# Bisection steps; enough for float64 precision.
 HALVINGS = 100
 
 
 def delta_of(mu: ArrayLike, epsilon: ArrayLike) -> np.ndarray:
-    """The smallest delta of signals `mu` >= 0 at `epsilon` >= 0, float64 of their common shape."""
+    """The smallest delta for `mu` >= 0 at `epsilon` >= 0, float64 of their common shape."""
     mu, epsilon = np.broadcast_arrays(np.asarray(mu, np.float64), np.asarray(epsilon, np.float64))
     # The branch that is not taken may overflow.
     with np.errstate(all="ignore"):
@@ -34,7 +34,7 @@ def delta_of(mu: ArrayLike, epsilon: ArrayLike) -> np.ndarray:
 
 
 def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
-    """The smallest epsilon of signals `mu` >= 0 at `delta`, 0 < delta < 1; infinite for an infinite signal."""
+    """The smallest epsilon for `mu` >= 0 at `delta`, 0 < delta < 1; infinite for an infinite mu."""
     mu = np.asarray(mu, np.float64)
     finite = np.where(np.isinf(mu), 0.0, mu)
     # The epsilon that follows from the Renyi divergences is never smaller.
@@ -44,7 +44,7 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
 
 
 def mu_of(epsilon: float, delta: float) -> float:
-    """The largest signal with this epsilon > 0 at `delta`, 0 < delta < 1."""
+    """The largest mu with this epsilon > 0 at `delta`, 0 < delta < 1."""
     most = 1.0
     while delta_of(most, epsilon) < delta:
         most *= 2
@@ -52,7 +52,7 @@ def mu_of(epsilon: float, delta: float) -> float:
 
 
 def _crossing(most: np.ndarray, is_below: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """The values between 0 and `most` up to which `is_below` holds."""
+    """By bisection, the values between 0 and `most` up to which `is_below` holds."""
     low, high = np.zeros_like(most), most
     for _ in range(HALVINGS):
         middle = (low + high) / 2

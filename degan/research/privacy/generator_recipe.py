@@ -41,7 +41,7 @@ SHARES = {
     "spectra": 0.09,
     "moments": 0.38,
 }
-# The shares of the images within the radii at which the means and the moments are clipped.
+# The quantiles of the norms at which the means and the moments are clipped.
 OUTER, INNER = 0.8, 0.4
 BINS = 41
 # The least share of a band's energy that is added as independent noise.
@@ -52,7 +52,7 @@ REFINER_RATE, REFINER_CLASSES, OF_CLASS = 1e-2, 10, 12
 
 
 class GeneratorRecipe(Recipe):
-    """For the shape and the first weights of this network, which it does not change."""
+    """Takes its shapes and initial weights from `network`, which it does not modify."""
 
     def __init__(self, settings: PrivateGenerator, network: Generator):
         self._network, self._settings = network, settings
@@ -105,7 +105,7 @@ class GeneratorRecipe(Recipe):
         return np.concatenate([codes, self._features_of(images).numpy()], axis=1, dtype=np.float32)
 
     def _features_of(self, images: torch.Tensor) -> torch.Tensor:
-        """Of norm 1: the colours and two early layers, each in the middle and around it."""
+        """Features of norm 1: the colours and two early layers, each pooled over the centre and over the border."""
         backbone, _ = self._pretrained
         stem = F.relu(backbone.conv1(pretrained.normalised(images).contiguous(memory_format=torch.channels_last)))
         early = backbone.stages[0](F.max_pool2d(stem, 3, 2, 1))

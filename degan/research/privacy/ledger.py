@@ -1,15 +1,15 @@
 """The ledger: how much privacy all runs on this machine have spent on each image.
 
-It belongs to the data, so it is in no run folder. An image is known by digests of its content, whatever its path is.
+It belongs to the data, so it is in no run folder. An image is identified by digests of its content, not by its path.
 
     ACCOUNT.images   the digests of a dataset, as one run has divided it among its workers; never changed
     ACCOUNT.json     by worker, the mu^2 that it has spent on its images of these; it only grows
 
 A patient has spent the sum over all accounts that have one of the patient's images, and the patient who has spent most
-decides. So added images change nothing for the old ones. Gaussian releases compose in mu^2, also where each is chosen
-after the earlier ones (Smith and Thakurta, "Fully Adaptive Composition for Gaussian Differential Privacy", 2022).
+decides. So added images change nothing for the old ones. Gaussian releases compose in mu^2, even if each is chosen
+adaptively (Smith and Thakurta, "Fully Adaptive Composition for Gaussian Differential Privacy", 2022).
 
-What always holds: a charge is on the disk before `charge` returns, and none takes a patient beyond the budget.
+Invariants: a charge is on the disk before `charge` returns, and none takes a patient beyond the budget.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class BudgetError(UsageError):
 
 
 def folder_of_ledger() -> Path:
-    """It is not in the cache folder, which users delete. Raises UsageError: the home folder is not known."""
+    """The ledger's folder; not in the cache, which users delete. Raises UsageError: the home folder is not known."""
     return expand(os.environ.get(VARIABLE) or DEFAULT, VARIABLE)
 
 
 class Ledger:
-    """One worker's access. Any number of processes and threads may share the folder.
+    """One worker's view of the ledger. Any number of processes and threads may share the folder.
 
     Args:
-        digests: uint64 (images, ways to know an image), of the whole dataset that this worker has read.
+        digests: uint64 (images, kinds of digest), of the whole dataset that this worker has read.
         patients: int (images,), equal for the images of one patient.
-        division: names how the images are divided among workers; "" where this worker has all.
+        division: names how the images are divided among workers; "" if this worker has them all.
         worker: its number within `division`.
         budget, delta: the most that any patient may have spent.
 
@@ -73,7 +73,7 @@ class Ledger:
         self._members: dict[str, np.ndarray] = {}
 
     def epsilon(self, more: float = 0.0) -> float:
-        """Of the patient who has spent most, after a further mu^2."""
+        """The epsilon of the patient who has spent most, after `more` further mu^2."""
         with self._locked():
             return self._as_epsilon(self._most(more)[0])
 
@@ -86,7 +86,7 @@ class Ledger:
         """Spend this mu^2 on each of this worker's images. Raises BudgetError.
 
         Args:
-            planned: the mu^2 that the run still needs, with this one; for the error.
+            planned: the mu^2 that the run still needs, including `amount`; for the error.
         """
         with self._locked():
             spent = self._checked(amount, max(amount, planned))

@@ -1,9 +1,9 @@
-"""The one way by which a private recipe releases anything: clip, sum, charge the ledger, add Gaussian noise.
+"""The only way in which a private recipe releases anything: clip, sum, charge the ledger, add Gaussian noise.
 
 Each image's contribution is clipped to norm 1, and weighted by 1 / the number of its patient's images. So adding or
 removing a patient moves a sum by at most 1, and noise of deviation 1 / (mu sqrt(share)) spends that share of mu^2.
 
-What always holds: the noise comes from the operating system, no value is returned before its charge is on the disk,
+Invariants: the noise comes from the operating system, no value is returned before its charge is on the disk,
 and the size of a result does not depend on the data. Side channels of floating-point numbers are not covered.
 
 Sources: Dwork and Roth, "The Algorithmic Foundations of Differential Privacy" (2014); Dong, Roth and Su (2022).
@@ -27,7 +27,7 @@ class Term(NamedTuple):
         share: of the run's mu^2.
         rows: (images, values).
         columns: (images, more values), for outer products.
-        labels: int (images,), for a sum of each of the `classes`; also of those that the site lacks.
+        labels: int (images,), for a sum of each of the `classes`; including those that the site lacks.
     """
 
     share: float
@@ -66,7 +66,7 @@ def secret_normal(size: int) -> np.ndarray:
 
 
 def deviation_of(mu: float, share: float, noise_sites: int) -> float:
-    """Of one site's noise, where so many sites together add the full noise."""
+    """The standard deviation of one site's noise, if `noise_sites` sites together add the full noise."""
     return 1 / (mu * math.sqrt(share * noise_sites))
 
 
@@ -74,9 +74,9 @@ class NoisySum(NamedTuple):
     """The releases of one site.
 
     Attributes:
-        weights: as of `weights_of`, (images,).
+        weights: from `weights_of`, (images,).
         mu: of the whole run.
-        noise_sites: as of `deviation_of`; above 1 only in a secure sum.
+        noise_sites: as in `deviation_of`; above 1 only in a secure sum.
         charge: called with the mu^2 of a release, and that of it and all later ones.
     """
 
@@ -86,7 +86,7 @@ class NoisySum(NamedTuple):
     charge: Callable[[float, float], None]
 
     def release(self, terms: Sequence[Term], later_share: float = 0.0) -> np.ndarray:
-        """The noised sums, one after another; float64 (values,). Raises UsageError: the ledger refuses."""
+        """The noised sums, concatenated; float64 (values,). Raises UsageError: the ledger refuses."""
         sums = [clipped_sum(term, self.weights).ravel() for term in terms]
         share = sum(term.share for term in terms)
         self.charge(share * self.mu**2, (share + later_share) * self.mu**2)

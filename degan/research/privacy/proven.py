@@ -1,7 +1,7 @@
-"""The epsilon that attacks on a run prove: the noise cannot guarantee a smaller one.
+"""The empirical lower bound on epsilon that attacks on a run prove.
 
 With a guarantee the true positive rate of an attack is at most e^epsilon times its false positive rate, plus delta.
-Both rates are counted on a few samples. So the lower confidence limit of the true positive rate is held against the
+Both rates are counted on a few samples. So the lower confidence limit of the true positive rate is compared with the
 upper limit of the false positive rate.
 All limits of a run hold together with 95% confidence: each may be wrong with a chance of 5% / (2 * the rates tried).
 
@@ -24,7 +24,7 @@ RISK = 0.05
 
 
 def proven(findings: Iterable[Finding], delta: float) -> tuple[float, str] | None:
-    """The largest epsilon that is proven at `delta`, and the attack's name; None where no finding has counts."""
+    """The largest epsilon that is proven at `delta`, and the attack's name; None if no finding has counts."""
     tried = [
         (finding.counts, " ".join(filter(None, (finding.attack, finding.case))))
         for finding in findings
@@ -41,10 +41,10 @@ def epsilon_from(counts: Counts, delta: float, risk: float) -> float:
 
 
 def lower_limit(count: int, of: int, risk: float) -> float:
-    """The rate that is below the true one with a chance of at least 1 - `risk`, for `count` hits in `of` tries."""
+    """The lower Clopper-Pearson limit at confidence 1 - `risk`, for `count` successes in `of` trials."""
     return float(betaincinv(count, of - count + 1, risk)) if count else 0.0
 
 
 def upper_limit(count: int, of: int, risk: float) -> float:
-    """The rate that is above the true one with a chance of at least 1 - `risk`, for `count` hits in `of` tries."""
+    """The upper Clopper-Pearson limit at confidence 1 - `risk`, for `count` successes in `of` trials."""
     return 1.0 - lower_limit(of - count, of, risk)

@@ -36,7 +36,7 @@ class Release(NamedTuple):
 
 
 class Noised(NamedTuple):
-    """A sum over all sites, and the deviation of the noise in each of its values."""
+    """A sum over all sites, and the standard deviation of the noise in each of its values."""
 
     values: np.ndarray
     deviation: float
@@ -59,11 +59,11 @@ class Recipe(ABC):
     @property
     @abstractmethod
     def digest(self) -> str:
-        """Of the pretrained weights. Raises WeightsError."""
+        """The digest of the pretrained weights. Raises WeightsError."""
 
     @abstractmethod
     def start(self) -> State:
-        """What the rounds hand on beside the network's tensors."""
+        """The initial state, apart from the network's tensors."""
 
     @abstractmethod
     def inputs(self, images: torch.Tensor) -> np.ndarray:
@@ -75,7 +75,7 @@ class Recipe(ABC):
 
     @abstractmethod
     def take(self, stage: int, state: State, sums: Mapping[str, Noised]) -> State:
-        """The arrays that change by the releases of a stage."""
+        """The arrays of the state that a stage's releases update."""
 
     def split(self, stage: int, total: np.ndarray, deviation: float) -> dict[str, Noised]:
         """A stage's sums by name, from their values; `deviation` is that of a release with all of the budget."""
@@ -93,5 +93,5 @@ def tensors_of(network: nn.Module) -> State:
 
 
 def unit(rows: np.ndarray) -> np.ndarray:
-    """Each row with norm 1; zeros stay."""
+    """Normalise each row; rows of zeros are unchanged."""
     return np.asarray(rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), 1e-12))

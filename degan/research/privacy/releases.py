@@ -25,10 +25,10 @@ OF_GOSSIP = Releases()
 
 
 def noise_of(settings: Experiment) -> Any:
-    """The settings of the noise; None where there is none."""
+    """The settings of the noise; None without gossip noise."""
     return settings.mode_as(Gossip).noise if has_noise(settings) and not settings.has_epsilon else None
 
 
 def is_gossip(settings: Experiment) -> bool:
-    """Whether the workers gossip, and do not train by another algorithm on the same graph."""
+    """Whether the workers gossip, rather than run another algorithm on a graph."""
     return type(settings.mode) is Gossip

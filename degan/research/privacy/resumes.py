@@ -1,4 +1,4 @@
-"""Runs that have gone on from a checkpoint: their record has the steps, because epsilon leaves something out."""
+"""Records the steps at which a run with gossip noise was resumed, because its epsilon omits repeated steps."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ RESUMES = "resumes"
 def at_resume(
     record: dict[str, Any], earlier: Mapping[str, Any], step: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
-    """The record of a run that all workers begin at `step`; logs what it leaves out where the run has begun before.
+    """The record of a run that all workers begin at `step`; after a resume, logs what epsilon omits.
 
     After a crash the steps since the checkpoint are sent a second time, with new noise. Their number is not known,
     because a crash leaves no last line.
 
     Args:
-        earlier: the record in the run folder; empty where the run begins for the first time.
+        earlier: the record in the run folder; empty at the first start.
     """
     if not earlier:
         return record
@@ -31,6 +31,6 @@ def at_resume(
 
 
 def with_resumes(record: dict[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """A record with the steps from which the run has gone on, as an earlier record has them."""
+    """A record with the resume steps of an earlier one."""
     steps = earlier.get(RESUMES)
     return record | {RESUMES: steps} if isinstance(steps, list) else record

@@ -25,18 +25,18 @@ from degan.settings.schema.experiment import Experiment
 log = logging.getLogger(__name__)
 
 BATCH_SIZE = 128
-# The time between two lines about the progress.
+# The interval between progress lines.
 LINE_S = 30.0
 
 
 class Site:
-    """All by which a worker's data reaches a message.
+    """The only path from a worker's data to a message.
 
     Args:
         history: of the dataset; None for a built-in one.
 
     Attributes:
-        noise_sites, tick_s: as the settings have them.
+        noise_sites, tick_s: from the settings.
         deviation: of this site's noise in a release with all of the run's budget.
 
     Raises:
@@ -56,7 +56,7 @@ class Site:
         self.recipe, self._shard, self._settings = recipe, shard, settings
         self.noise_sites, self.tick_s = privacy.noise_sites(settings.workers), privacy.tick_s
 
-        # Where the workers divide one dataset, a patient's weights add up to 1 over all of them.
+        # If the workers divide one dataset, a patient's weights add up to 1 over all of them.
         self._patients = np.arange(len(source)) if source.groups is None else source.groups
         division = [settings.data.split, settings.workers, settings.seed, found.digest]
         self.ledger = Ledger(
@@ -89,12 +89,12 @@ class Site:
         return lines
 
     def check_budget(self) -> None:
-        """Before a new run, which should not spend anything if it cannot finish. Raises UsageError."""
+        """Refuse a new run that the budget cannot cover, before it spends anything. Raises UsageError."""
         self.ledger.check(self._sum.mu**2)
 
     @functools.cached_property
     def inputs(self) -> np.ndarray:
-        """The recipe's row of each image. A worker computes them before it meets anybody."""
+        """The recipe's row of each image. A worker computes them before the rendezvous."""
         shard, rows, next_line_s = self._shard, [], time.monotonic() + LINE_S
         size = at_once(BATCH_SIZE, shard.source.sample_shape)
         for start in range(0, len(shard), size):
@@ -105,7 +105,7 @@ class Site:
         return np.concatenate(rows)
 
     def release(self, stage: int, state: State) -> np.ndarray:
-        """The noised sums of a stage and then zeros, float32 (`Recipe.answer_size`,); after the last one only zeros.
+        """The noised sums of a stage padded with zeros, float32 (`Recipe.answer_size`,); all zeros after the last.
 
         Raises:
             UsageError: the ledger refuses.
@@ -121,7 +121,7 @@ class Site:
 
 
 def _digests(settings: Experiment, history: History | None, count: int) -> np.ndarray:
-    """uint64 (images, ways): of each training image's file and of its pixels, whatever size a model gives it."""
+    """uint64 (images, kinds): digests of each training image's file and pixels, independent of the model's size."""
     if history is not None:
         contents = history.training_contents(count)
         names = [(one.encode(), history.pixels.get(one, one).encode()) for one in contents]

@@ -15,11 +15,11 @@ WAIT_S = 0.5
 def at_start(
     settings: Experiment, log: Callable[[str], None], wait_s: float = WAIT_S, releases: Releases = OF_GOSSIP
 ) -> dict[str, Any] | None:
-    """Log what the noise of a run guarantees; returns the record for the report, None where there is nothing to tell.
+    """Log what the noise of a run guarantees; returns the record for the report, None without gossip noise.
 
     Args:
-        log: called with one line for a person.
-        wait_s: the time after which the figures of single workers are left to the command.
+        log: called with one line for the user.
+        wait_s: the time limit for the epsilons of pairs, which `degan privacy` computes otherwise.
         releases: of an algorithm that is not gossip.
     """
     if noise_of(settings) is None:

@@ -29,7 +29,7 @@ def line(found: Account) -> str:
 
 
 def tables(found: Account) -> Iterator[str]:
-    """All figures, line by line."""
+    """All results, line by line."""
     every = "every step" if found.every == 1 else f"every {found.every} steps"
     of_noise = f"{found.noise}: std {found.std:g}, clip {found.clip:g}, {found.steps:,} steps"
     exchanges, vectors = found.releases

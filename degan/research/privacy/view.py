@@ -21,7 +21,7 @@ import numpy as np
 
 from peers.vectors import noise
 
-# A direction of which a round tells less is the rounding of the others.
+# A smaller singular value is rounding error.
 LEAST = 1e-9
 
 
@@ -64,7 +64,7 @@ class Mixing(NamedTuple):
         """One step as the attackers see it together, who know their own states, updates and noise.
 
         Args:
-            absent: workers whose states enter no other's average in this step, though they travel.
+            absent: workers whose states enter no other's average in this step, although they are sent.
         """
         weights = without(self.weights, absent)
         if self.noise == "zip":
@@ -104,7 +104,7 @@ class Mixing(NamedTuple):
         return View(sees, weights, blur, drift, shared)
 
     def noises(self, sender: int) -> np.ndarray:
-        """(workers, draws): the part of each of its draws in what a sender adds for each receiver."""
+        """(workers, draws): the weight of each of a sender's draws in the noise for each receiver."""
         taken = {int(receiver): self.weights[receiver, sender] for receiver in np.flatnonzero(self.weights[:, sender])}
         if not self.own_noise:
             taken.pop(sender, None)
@@ -116,7 +116,7 @@ class Mixing(NamedTuple):
 
 
 def without(weights: np.ndarray, absent: Collection[int]) -> np.ndarray:
-    """The weights where absent workers average with nobody."""
+    """The mixing weights with the absent workers disconnected."""
     if not absent:
         return weights
     found, away = weights.copy(), list(absent)
@@ -139,7 +139,7 @@ def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
 
 
 def _visible(weights: np.ndarray, watched: Sequence[int], rounds: int) -> np.ndarray:
-    """Orthonormal rows (values seen, workers) that span what the posts of the watched workers tell."""
+    """Orthonormal rows (values seen, workers) that span what the posts of the watched workers reveal."""
     found = newest = np.identity(len(weights))[:, watched]
     for _ in range(rounds - 1):
         newest = weights.T @ newest

@@ -1,4 +1,4 @@
-"""The secure sum: a leader learns the weighted mean of a round's answers, and none of them.
+"""The secure sum: a leader learns the weighted mean of a round's answers, but no single answer.
 
     attempt  the leader names a cohort -> each member sends  share * update + own mask + pair masks
     open     all have arrived          -> each member sends the seed of its own mask, and forgets the update
@@ -12,7 +12,7 @@ If a vector is missing, nobody opens: the leader names those that have answered,
 | `aggregator` | the leader's sum; no I/O |
 | `contract` | what `merge` gets, and the algorithms that are refused |
 | `vectors` | the shared vectors, with the networks' counters |
-| `sites` | the cards of the workers that are here |
+| `sites` | the cards of the live workers |
 | `member`, `leader` | the two sides of a round |
 | `before_training` | the masked sum of `degan.runtime.sums` |
 

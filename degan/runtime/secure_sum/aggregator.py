@@ -16,19 +16,19 @@ from degan.runtime.secure_sum.masks import Card, Mask
 from degan.utils.integer_vectors import NAME
 from peers.types import Received
 
-# The kinds of a member's seed, and of the message that it takes no further part in a round.
+# The message kinds of a member's seed, and of its withdrawal from a round.
 SEED, DECLINE = "seed", "decline"
 
 
 class SecureAggregator(Aggregator):
-    """Adds masked vectors as they come, and then takes their seeds. There is no update filter.
+    """Adds masked vectors as they arrive, and then collects their seeds. There is no update filter.
 
     Args:
         cards: of the attempt, by worker.
         asked: the vectors that the members have trained from.
 
     Attributes:
-        summed: the workers whose vectors have come.
+        summed: the workers whose vectors have arrived.
     """
 
     def __init__(self, aggregation: Aggregation, encoding: FixedPoint, cards: Mapping[int, Card], asked: Vectors):

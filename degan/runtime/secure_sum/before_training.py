@@ -3,8 +3,8 @@
 That sum has a term of every seat, so nobody can drop out, and pair masks are enough. They depend on the cards of all
 seats: when a site restarts, each other site posts its term again under new masks.
 
-The terms are float64 of any size, such as the squares of a table's columns. They are summed in a ring of 192 bits, with
-a step of 2^-96, and travel as limbs of 32 bits, the lowest first.
+The terms are float64 of any magnitude, such as the squares of a table's columns. They are summed in a ring of 192 bits,
+with a step of 2^-96, and travel as limbs of 32 bits, the lowest first.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from peers.types import Sought
 
 BOARD = "masked_sums"
 LIMBS, FRACTION_BITS = 6, 96
-# Of a term; the ring has room for the sum of 2^15 such terms.
+# The largest value in a term; the ring has room for the sum of 2^15 such terms.
 LARGEST = 2.0**80
 
 
@@ -41,7 +41,7 @@ def _carried(limbs: np.ndarray) -> np.ndarray:
 
 
 def masked(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
-    """A term with a check word after it, and masked: uint32 (LIMBS, values + 1)."""
+    """A term with a check word appended, masked: uint32 (LIMBS, values + 1)."""
     values = np.append(term, 1.0)
     scaled = np.rint(np.ldexp(np.abs(values), FRACTION_BITS))
     limbs = np.stack([np.floor(np.ldexp(scaled, -32 * place)) % 2.0**32 for place in range(LIMBS)]).astype(np.int64)
@@ -54,7 +54,7 @@ def masked(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
 
 
 def total_of(terms: list[np.ndarray]) -> np.ndarray | None:
-    """The sum of all results of `masked`, float64 (values,); None where their masks do not cancel."""
+    """The sum of all results of `masked`, float64 (values,); None if their masks do not cancel."""
     limbs = np.zeros(terms[0].shape, np.int64)
     for term in terms:
         limbs += term
@@ -65,11 +65,11 @@ def total_of(terms: list[np.ndarray]) -> np.ndarray | None:
 
 
 class MaskedSumOverSites(SumOverSites):
-    """One worker's part. In a total that leaves, the digest of the cards stands for that of each term.
+    """One worker's part. In a posted total, the digest of the cards replaces that of each term.
 
     Args:
         sites: returns the cards of the peers, once there is a rendezvous.
-        others: as of `SumOverSites`.
+        others: as for `SumOverSites`.
     """
 
     def __init__(self, sites: Callable[[], Sites], context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):

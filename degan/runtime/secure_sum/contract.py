@@ -20,7 +20,7 @@ class MeansOnly(Received):
 
     Args:
         kinds: the type of each vector, by name.
-        mean: gives the mean of a vector, as a new array of this type.
+        mean: returns the mean of a vector, as a new array of this type.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class MeansOnly(Received):
 
     @classmethod
     def alone(cls, settings: Experiment, answer: Vectors) -> MeansOnly:
-        """Of a rehearsal."""
+        """The answers of a rehearsal, which has one worker."""
         kept = {name: vector.copy() for name, vector in unpacked(answer).items()}
         kinds = {name: vector.dtype for name, vector in kept.items()}
         return cls(settings, {0: 1.0}, kinds, lambda name, kind: kept[name].astype(kind))
@@ -65,7 +65,7 @@ class MeansOnly(Received):
 
 
 def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str, int], posts_moments: bool) -> None:
-    """Refuse an algorithm by which something of one site would leave beside the sum.
+    """Refuse an algorithm that would send one site's values outside the sum.
 
     Args:
         learner, shared: the sizes of the learner's vectors, and of the shared ones.

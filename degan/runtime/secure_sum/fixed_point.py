@@ -21,7 +21,7 @@ from degan.settings.schema.privacy import Privacy
 from degan.training import names
 from degan.utils.integer_vectors import NAME, unpacked
 
-# Values that are converted or masked at once; they stay in the processor's cache.
+# Values that are converted or masked at once; they stay in the CPU cache.
 BLOCK = 1 << 15
 
 
@@ -42,7 +42,7 @@ class Update(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Some values of a vector, and their place among the words of their width."""
+    """A slice of a vector, and its position among the words of their width."""
 
     values: slice
     words: slice
@@ -58,13 +58,13 @@ class FixedPoint:
     """The encoding of a run's answers.
 
     Args:
-        asked, answer: the sizes of the vectors that a member gets and gives, by name.
-        learner: the sizes of the learner's vectors, which tell parameters from buffers.
+        asked, answer: the sizes of the vectors that a member receives and returns, by name.
+        learner: the sizes of the learner's vectors, which distinguish parameters from buffers.
         counters: how many integer buffers the networks have.
 
     Attributes:
         size: of the float32 vector on the wire.
-        facts: all on which the meaning of the words depends.
+        facts: everything that determines the meaning of the words.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class FixedPoint:
     def update(
         self, answer: Vectors, asked: Vectors, counted: np.ndarray | int = 0, spare: Update | None = None
     ) -> Update:
-        """The update of an answer and of the changes of the counters, in the memory of `spare`. Raises RangeError."""
+        """The update for an answer and its counter changes; reuses the memory of `spare`. Raises RangeError."""
         update = spare or Update(np.empty(self._wide), np.empty(self._narrow, np.float32))
         update.wide[: self._counters] = counted
         self._check("counters", update.wide[: self._counters], is_narrow=False)

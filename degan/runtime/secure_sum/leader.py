@@ -6,7 +6,7 @@
 | the others would be too few | the missing ones get `deadline.ceiling_s` more; then the round is void |
 | a seed is missing | void, once that site's lease has expired, after which it sends none |
 | the check word is wrong | void |
-| too few sites are here | no round begins; the workers save and wait |
+| too few sites are live | no round begins; the workers save and wait |
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class SecureLeader(Leader):
     """One worker as the leader, from the main thread.
 
     Args:
-        parts: as of `Leader`, with a `SecureMember`.
+        parts: as for `Leader`, with a `SecureMember`.
     """
 
     _member: SecureMember
@@ -43,7 +43,7 @@ class SecureLeader(Leader):
         super().__init__(*parts)
         self._sites, self._encoding, self._least = sites, encoding, sites.keyring.least
         self._cards: dict[int, Card] = {}
-        # How long a site that is alive is awaited where the round cannot do without it.
+        # How long to wait for a live site that the round cannot do without.
         self._patience_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
 
     def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
@@ -100,7 +100,7 @@ class SecureLeader(Leader):
     def _collect(
         self, round: Round, attempt: Attempt, cohort: list[int], awaited: Awaited
     ) -> tuple[SecureAggregator, dict[int, Received]]:
-        """The sum of the vectors that have come for an attempt, and the messages of the others."""
+        """The sum of the vectors that have arrived for an attempt, and the messages of the others."""
         cards = {worker: self._cards[worker] for worker in cohort}
         aggregator = SecureAggregator(self._aggregation, self._encoding, cards, self._shared.asked_vectors())
         if self._me in cohort and self._member.masker.asked is not None:

@@ -32,11 +32,11 @@ Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class RefusedError(Exception):
-    """This site does not do what it is asked."""
+    """This site refuses a request."""
 
 
 class Card(msgspec.Struct, frozen=True, array_like=True):
-    """What a site says in its hello; each start of its process has a new one.
+    """A site's signed keys, sent in its hello; each process start creates a new card.
 
     Attributes:
         weight: of its answers in the mean.
@@ -88,7 +88,7 @@ def sha256(*contents: bytes | memoryview) -> bytes:
 
 
 def apply(masks: Sequence[Mask], parts: Iterable[np.ndarray]) -> None:
-    """Add or subtract the masks in place; each is one stream over all parts, which are integers of one dimension."""
+    """Add or subtract the masks in place; each is one stream over all parts, which are 1-D integer arrays."""
     # A seed has one stream, so the counter may begin at zero.
     streams = [Cipher(algorithms.AES(mask.seed), modes.CTR(bytes(16))).encryptor() for mask in masks]
     zeros, noise = memoryview(bytes(8 * BLOCK)), bytearray(8 * BLOCK + 16)
@@ -111,7 +111,7 @@ class Keyring:
     Attributes:
         card: this process's.
         seats: their names, in the order of the workers.
-        least: the least number of sites in a sum.
+        least: the minimum number of sites in a sum.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Keyring:
             self._log(f"secure sum: {line}; compare it with the other sites outside of degan")
 
     def pair_masks(self, cards: Sequence[Card], facts: Any) -> list[Mask]:
-        """This site's masks with each other site of a cohort. Raises as `verify`, also for a cohort that is too small.
+        """This site's masks with each other site of a cohort. Raises as `verify`, or if the cohort is too small.
 
         Args:
             facts: plain values; the masks of a pair cancel only if both have the same.

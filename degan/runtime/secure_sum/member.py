@@ -21,7 +21,7 @@ from peers.types import Received
 
 # The kind of a leader's call, for masked vectors or, with `is_open`, for seeds.
 ATTEMPT = "attempt"
-# A site that has no usable update in so many rounds in a row ends, so that it does not use up the run's rounds.
+# A site without a usable update in this many consecutive rounds exits, so that it does not use up the run's rounds.
 MOST_DECLINED = 3
 
 
@@ -29,7 +29,7 @@ class SecureMember(Member):
     """One worker as a member, from the main thread.
 
     Args:
-        parts: as of `Member`, with `SecureVectors`.
+        parts: as for `Member`, with `SecureVectors`.
 
     Attributes:
         masker: has this worker's update.
@@ -99,7 +99,7 @@ class SecureMember(Member):
         self._rounds.session.send(sender, DECLINE, received.round, {"term": term_of(received)})
 
     def _answer_attempts(self, start: Received, cohort: list[int]) -> bool:
-        """Until the round is over for this worker; returns whether it has opened."""
+        """Answer attempts until the round is over for this worker; returns whether it has sent its seed."""
         step, session, call = start.round, self._rounds.session, None
         while (call := self._next_call(start, call)) is not None:
             attempt = msgspec.convert(call.fields.get(ATTEMPT), Attempt)
@@ -124,7 +124,7 @@ class SecureMember(Member):
         return False
 
     def _next_call(self, start: Received, handled: Received | None) -> Received | None:
-        """Wait for the leader's next call in a round; None once it has gone on, is gone, or is deposed."""
+        """Wait for the leader's next call in a round; None once it has moved on, is gone, or is deposed."""
 
         def newest() -> Received | None:
             call = self._rounds.messages.get(ATTEMPT, start.sender, start.round)

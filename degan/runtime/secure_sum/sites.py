@@ -1,4 +1,4 @@
-"""The sites that are here for a secure sum: their cards, and whether they are enough."""
+"""The live sites of a secure sum: their cards, and whether they are enough."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CARD = "card"
 def keyring_of(
     settings: Experiment, worker: int, samples: int, run: Path | None, log: Callable[[str], None]
 ) -> Keyring:
-    """New keys for a worker with so many samples; `run` as of `Identities`. Raises UsageError."""
+    """New keys for a worker with this many samples; `run` as for `Identities`. Raises UsageError."""
     identities = Identities(settings, worker, run)
     log(f"secure sum: this site's identity is {identities.own_fingerprint}")
     weight = max(1, samples) if in_rounds(settings.mode).weighting == "size" else 1
@@ -30,12 +30,12 @@ def keyring_of(
 
 
 def peer_info_of(keyring: Keyring) -> dict[str, Any]:
-    """For the hello."""
+    """The card as a field of the hello."""
     return {CARD: msgspec.msgpack.encode(keyring.card)}
 
 
 class Sites:
-    """The cards in the hellos of one worker's peers. Only the main thread calls it, but for `are_too_few`.
+    """The cards in the hellos of one worker's peers. Only the main thread calls it, except for `are_too_few`.
 
     Attributes:
         keyring: this worker's.
@@ -83,5 +83,5 @@ class Sites:
         return 1 + len(self.cards(self._members())) >= self._needed
 
     def are_too_few(self) -> bool:
-        """The opposite, by what is known without reading."""
+        """The opposite of `are_enough`, from cached cards only; safe in any thread."""
         return 1 + sum(self._cards.get(one, True) is not None for one in self._members().items()) < self._needed

@@ -1,7 +1,7 @@
 """The shared vectors under a secure sum: bitwise those of the leader, and with the networks' counters.
 
 The counters are integer buffers, such as BatchNorm's count of batches. In plain rounds all workers take the leader's,
-which are of its own training. Here their changes enter the sum, and the rounded mean counts.
+which come from its own training. Here their changes enter the sum, and the rounded mean counts.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class SecureVectors(SharedVectors):
         self._learner.load({}, self._counts)
 
     def digest_of_question(self, lr_share: float) -> bytes:
-        """Of all that a leader decides about this worker's training."""
+        """A digest of everything that a leader controls in this worker's training."""
         return sha256(json.dumps([lr_share, self._counts]).encode(), as_bytes(self.question))
 
     def counted(self) -> np.ndarray:
@@ -66,7 +66,7 @@ class SecureVectors(SharedVectors):
         return super().merge(driver, aggregator)
 
     def _post(self, board: str, step: int, vectors: Vectors, kept: int, extras: dict[str, float] | None = None) -> None:
-        # An optimiser's counter has its network's name, and tells how many of this site's gradients were finite.
+        # An optimiser's counter has its network's name, and reveals how many of this site's gradients were finite.
         public = {name: 0.0 if name in self._learner.sizes else count for name, count in (extras or {}).items()}
         super()._post(board, step, vectors, kept, public | {name: float(one) for name, one in self._counts.items()})
 
