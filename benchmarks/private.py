@@ -27,7 +27,7 @@ from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
 from degan.research.privacy.noisy_sum import NoisySum, deviation_of
-from degan.research.privacy.recipe import Recipe, State, tensors_of, unit
+from degan.research.privacy.recipe import PrivateRecipe, State, tensors_of, unit
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import RESNET, PrivateGenerator
 
@@ -40,16 +40,21 @@ def part_of(root: Path, size: int, part: str, most: int) -> Batch:
     return source.batch(np.random.default_rng(0).permutation(len(source))[:most])
 
 
-def inputs_of(recipe: Recipe, batch: Batch) -> np.ndarray:
+def inputs_of(recipe: PrivateRecipe, batch: Batch) -> np.ndarray:
     return np.concatenate([recipe.inputs(images) for images in batch.samples.split(128)])
 
 
 def released(
-    recipe: Recipe, state: State, inputs: np.ndarray, labels: np.ndarray, epsilon: float, words: argparse.Namespace
+    recipe: PrivateRecipe,
+    state: State,
+    inputs: np.ndarray,
+    labels: np.ndarray,
+    epsilon: float,
+    options: argparse.Namespace,
 ) -> State:
     """The state after all rounds. An infinite epsilon stands for no noise."""
-    mu, sites = mu_of(epsilon, DELTA) if math.isfinite(epsilon) else 1e6, words.sites
-    noise_sites = sites - words.colluders if words.colluders else 1
+    mu, sites = mu_of(epsilon, DELTA) if math.isfinite(epsilon) else 1e6, options.sites
+    noise_sites = sites - options.colluders if options.colluders else 1
     parts = np.array_split(np.argsort(labels, kind="stable"), sites)
     for stage in range(len(recipe.stages)):
         answers = [
@@ -75,10 +80,10 @@ def main() -> None:
     parser.add_argument("--symmetry", default="none")
     parser.add_argument("--refine-steps", type=int, default=200)
     parser.add_argument("--grid", type=Path, help="for real images, and samples of each epsilon")
-    words = parser.parse_args()
+    options = parser.parse_args()
 
-    size = 64 if words.recipe == "classifier" else SIDE
-    train, test = part_of(words.data, size, "train", words.images), part_of(words.data, size, "test", 2000)
+    size = 64 if options.recipe == "classifier" else SIDE
+    train, test = part_of(options.data, size, "train", options.images), part_of(options.data, size, "test", 2000)
     labels, truth = train.labels.numpy(), test.labels.numpy()
     classes = int(labels.max()) + 1
     print(f"{len(labels)} images; always the largest class: {np.mean(truth == np.bincount(labels).argmax()):.1%}")
@@ -89,22 +94,24 @@ def main() -> None:
     def row_of(batch: Batch) -> torch.Tensor:
         return torch.cat([batch.samples[batch.labels == label][:2] for label in range(classes)])
 
-    recipe: Recipe
+    recipe: PrivateRecipe
     network: torch.nn.Module
-    if words.recipe == "classifier":
+    if options.recipe == "classifier":
         network = PrivateNetwork(classes, RESNET)
         recipe = ClassifierRecipe(network)
         tested = inputs_of(recipe, test)
     else:
         network = Generator(train.samples.shape[1], classes)
-        recipe = GeneratorRecipe(PrivateGenerator(symmetry=words.symmetry, refine_steps=words.refine_steps), network)
+        recipe = GeneratorRecipe(
+            PrivateGenerator(symmetry=options.symmetry, refine_steps=options.refine_steps), network
+        )
         print(f"trained on the real images: {utility_of(train, 0):.1%}")
     inputs, first, rows = inputs_of(recipe, train), recipe.start() | tensors_of(network), [row_of(train)]
 
-    for epsilon in words.epsilon:
+    for epsilon in options.epsilon:
         found, began_s = [], time.process_time()
-        for run in range(words.runs):
-            state = released(recipe, first, inputs, labels, epsilon, words)
+        for run in range(options.runs):
+            state = released(recipe, first, inputs, labels, epsilon, options)
             if not isinstance(network, Generator):
                 logits = unit(tested - state["centre"]) @ state["head.weight"].T + state["head.bias"]
                 found.append(float(np.mean(logits.argmax(axis=1) == truth)))
@@ -115,10 +122,10 @@ def main() -> None:
                 samples = torch.cat([network(torch.randn(len(one), network.latent), one) for one in drawn.split(256)])
             found.append(utility_of(Batch(samples, drawn), run))
             rows += [row_of(Batch(samples, drawn))] * (run == 0)
-        each, seconds = ", ".join(f"{one:.1%}" for one in found), (time.process_time() - began_s) / words.runs
+        each, seconds = ", ".join(f"{one:.1%}" for one in found), (time.process_time() - began_s) / options.runs
         print(f"epsilon {epsilon:g}: {np.mean(found):.1%} ({each}); {seconds:.0f} CPU-seconds a run", flush=True)
-    if words.grid:
-        save_image((torch.cat(rows) + 1) / 2, words.grid, nrow=2 * classes)
+    if options.grid:
+        save_image((torch.cat(rows) + 1) / 2, options.grid, nrow=2 * classes)
 
 
 if __name__ == "__main__":

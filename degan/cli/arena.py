@@ -110,63 +110,72 @@ def main(argv: Sequence[str] | None = None) -> int:
     return console.run("degan arena", lambda: _compare(list(sys.argv[1:] if argv is None else argv)))
 
 
-def read_contest(words: argparse.Namespace) -> tuple[list[Entry], Conditions, Work]:
+def read_contest(arguments: argparse.Namespace) -> tuple[list[Entry], Conditions, Work]:
     """The entries, the conditions and the budget that a command line asks for. Raises UsageError."""
-    file = task_file(words.task)
-    short = {"peers": words.workers, "data.root": words.root, "mode.graph.kind": words.graph}
-    overrides = [f"{key}={json.dumps(value)}" for key, value in short.items() if value is not None] + words.set
-    entries = entries_of(words.algorithms, file, overrides)
+    file = task_file(arguments.task)
+    short = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
+    overrides = [f"{key}={json.dumps(value)}" for key, value in short.items() if value is not None] + arguments.set
+    entries = entries_of(arguments.algorithms, file, overrides)
     settings = entries[0].settings
-    conditions = _conditions(words, settings.workers)
-    batches = words.steps or settings.run.steps * getattr(
+    conditions = _conditions(arguments, settings.workers)
+    batches = arguments.steps or settings.run.steps * getattr(
         degan.settings.load(file, is_start=False).mode, "local_steps", 1
     )
-    return entries, conditions, Work(batches, read_bytes(words.bytes) if words.bytes else math.inf, words.time)
+    return (
+        entries,
+        conditions,
+        Work(batches, read_bytes(arguments.bytes) if arguments.bytes else math.inf, arguments.time),
+    )
 
 
 def _compare(argv: list[str]) -> int:
-    words = parser().parse_args(argv)
-    entries, conditions, budget = read_contest(words)
-    is_gan, trials = entries[0].settings.classifier is None, words.trials or len(words.rates) ** 2
-    if is_gan and words.by == OWN:
+    arguments = parser().parse_args(argv)
+    entries, conditions, budget = read_contest(arguments)
+    is_gan = entries[0].settings.classifier is None
+    trials = arguments.trials or len(arguments.rates) ** 2
+    if is_gan and arguments.by == OWN:
         raise UsageError("--by own: a generator has no test data of its own; choose mean, worst or averaged")
-    if trials < len(words.rates):
-        raise UsageError(f"--trials {trials}: fewer than the {len(words.rates)} rates; raise it, or give fewer --rates")
-    measure = words.by or (MEAN if is_gan else AVERAGED)
-    folder = run_folder(words.out, f"arena-{entries[0].settings.name.removeprefix('arena-')}")
+    if trials < len(arguments.rates):
+        raise UsageError(
+            f"--trials {trials}: fewer than the {len(arguments.rates)} rates; raise it, or give fewer --rates"
+        )
+    measure = arguments.by or (MEAN if is_gan else AVERAGED)
+    folder = run_folder(arguments.out, f"arena-{entries[0].settings.name.removeprefix('arena-')}")
 
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.arena.contest import Contest, Plan
 
-    contest = Contest(entries, conditions, budget, words.points, argv)
-    if words.target is not None and not 0 <= words.target <= 1 and contest.ranks_by_share():
-        raise UsageError(f"--target {words.target:g}: an accuracy is a share; write 0.9 for 90 %")
+    contest = Contest(entries, conditions, budget, arguments.points, argv)
+    if arguments.target is not None and not 0 <= arguments.target <= 1 and contest.ranks_by_share():
+        raise UsageError(f"--target {arguments.target:g}: an accuracy is a share; write 0.9 for 90 %")
     with lock.held(folder, _log):
         (folder / CELLS).mkdir(parents=True, exist_ok=True)
         try:
-            rows = contest.run(folder / CELLS, Plan(words.rates, trials, words.seeds, measure, words.at_once), _log)
+            rows = contest.run(
+                folder / CELLS, Plan(arguments.rates, trials, arguments.seeds, measure, arguments.at_once), _log
+            )
         except KeyboardInterrupt:
             _log(f"stopped; the finished runs are in {folder}, and the same command resumes")
             raise
-        standings = Standings(rows, measure, words.target)
+        standings = Standings(rows, measure, arguments.target)
         output.write(folder, standings, shlex.join(["degan", "arena", *argv]))
     _show(standings)
     _log(f"{folder / output.PAGE}; beside it {output.CSV}, {output.LATEX} and {output.MARKDOWN}")
     return 0
 
 
-def _conditions(words: argparse.Namespace, workers: int) -> Conditions:
-    if words.away < 1 and not words.deaths:
+def _conditions(arguments: argparse.Namespace, workers: int) -> Conditions:
+    if arguments.away < 1 and not arguments.deaths:
         raise UsageError("--away is the time until a dead worker returns; add --deaths")
-    if words.deaths == 1:
+    if arguments.deaths == 1:
         raise UsageError("--deaths 1 leaves no worker; give a share below 1, as 0.1")
     return Conditions(
-        speed=read_range("speed", words.speed),
-        bandwidth=read_range("bandwidth", words.bandwidth),
-        delay=read_range("delay", words.delay),
-        deaths=words.deaths,
-        away=words.away,
-        trace=read_trace(expand(words.trace, "--trace"), workers) if words.trace else (),
+        speed=read_range("speed", arguments.speed),
+        bandwidth=read_range("bandwidth", arguments.bandwidth),
+        delay=read_range("delay", arguments.delay),
+        deaths=arguments.deaths,
+        away=arguments.away,
+        trace=read_trace(expand(arguments.trace, "--trace"), workers) if arguments.trace else (),
     )
 
 

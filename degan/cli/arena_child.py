@@ -21,7 +21,7 @@ POLL_S = 0.2
 
 def main(argv: list[str]) -> int:
     parent, descriptor, *words = argv
-    threading.Thread(target=_end_with, args=(int(parent),), name="degan-parent", daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(int(parent),), name="degan-parent", daemon=True).start()
 
     # Loaded in the first job, so that an error reaches the parent as that job's error.
     @functools.cache
@@ -34,7 +34,7 @@ def main(argv: list[str]) -> int:
     return serve(Connection(int(descriptor)), lambda job: load()(job))
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(POLL_S)
     os._exit(1)

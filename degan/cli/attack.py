@@ -44,26 +44,26 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _attack(words: argparse.Namespace) -> int:
-    for kind in words.kind or ():
+def _attack(arguments: argparse.Namespace) -> int:
+    for kind in arguments.kind or ():
         if kind not in KINDS:
             raise UsageError(f"--kind {kind}: no such attack; one of {', '.join(KINDS)}")
-    if not 0 <= words.seed < 2**63:
-        raise UsageError(f"--seed {words.seed}: expected 0 to {2**63 - 1}")
+    if not 0 <= arguments.seed < 2**63:
+        raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.attack.evidence import Evidence
 
-    evidence = Evidence(words.run, words.set, words.seed)
-    for kind in words.kind or ():
+    evidence = Evidence(arguments.run, arguments.set, arguments.seed)
+    for kind in arguments.kind or ():
         if reason := refusal(kind, evidence.settings):
             raise UsageError(f"--kind {kind}: {reason}")
-    if damaged := read_findings(words.run)[1]:
-        print(f"degan.attack: removing {damaged} damaged lines of {words.run / FILE}", file=sys.stderr)
-    for kind in dict.fromkeys(words.kind or usual(evidence.settings)):
+    if damaged := read_findings(arguments.run)[1]:
+        print(f"degan.attack: removing {damaged} damaged lines of {arguments.run / FILE}", file=sys.stderr)
+    for kind in dict.fromkeys(arguments.kind or usual(evidence.settings)):
         found = list(module_of(kind).attack(evidence))
-        write_findings(words.run, kind, found)
-        print(*(map(as_line, found) if words.json else _rows(found)), sep="\n", flush=True)
-    write_page(words.run / "report.html", run_page(read_run(words.run)))
+        write_findings(arguments.run, kind, found)
+        print(*(map(as_line, found) if arguments.json else _rows(found)), sep="\n", flush=True)
+    write_page(arguments.run / "report.html", run_page(read_run(arguments.run)))
     return 0
 
 
@@ -71,10 +71,10 @@ def _rows(findings: Iterable[Finding]) -> Iterator[str]:
     """A row for each case, with the measures over all workers and classes."""
     whole = [finding for finding in findings if finding.is_whole and finding.value is not None]
     for (attack, case), some in itertools.groupby(whole, lambda finding: (finding.attack, finding.case)):
-        yield f"{attack:<12} {case:<13} {'  '.join(map(_told, some))}"
+        yield f"{attack:<12} {case:<13} {'  '.join(map(_formatted, some))}"
 
 
-def _told(finding: Finding) -> str:
+def _formatted(finding: Finding) -> str:
     """`AUC 0.71 (0.68 to 0.74)`, `top 1 0.9 (chance 0.125)`."""
     text = f"{finding.title} {or_dash(finding.value)}"
     if finding.measure == "auc":

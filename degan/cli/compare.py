@@ -29,8 +29,8 @@ def _compare(argv: Sequence[str] | None) -> int:
     parser.add_argument("--out", metavar="FILE", type=Path, help=f"the page; default: {DEFAULT_OUT}")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown (a page only with --out)")
     parser.add_argument("--json", action="store_true", help="print everything as JSON (a page only with --out)")
-    words = parser.parse_args(argv)
-    print(*compare(words.runs, words.out, words.markdown, words.json), sep="\n\n")
+    arguments = parser.parse_args(argv)
+    print(*compare(arguments.runs, arguments.out, arguments.markdown, arguments.json), sep="\n\n")
     return 0
 
 
@@ -45,9 +45,9 @@ def compare(runs: Sequence[Path], out: Path | None, markdown: bool = False, as_d
     """
     entries = read(runs)
     together = groups(entries)
-    said = [as_markdown(entries, together)] if markdown else []
-    said += [as_json(entries, together)] if as_data else []
-    if out is not None or not said:
+    texts = [as_markdown(entries, together)] if markdown else []
+    texts += [as_json(entries, together)] if as_data else []
+    if out is not None or not texts:
         write_page(out or DEFAULT_OUT, compare_page(entries, together))
     # Keep stdout machine-readable: print the page's name only if nothing else is printed.
-    return said or [str(out or DEFAULT_OUT)]
+    return texts or [str(out or DEFAULT_OUT)]

@@ -36,7 +36,7 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _distill(words: argparse.Namespace) -> int:
+def _distill(arguments: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.data.shard import Shard
     from degan.data.sources import load
@@ -49,17 +49,17 @@ def _distill(words: argparse.Namespace) -> int:
     from degan.training.build import of_source
     from degan.training.device import pick_device
 
-    run = words.run
+    run = arguments.run
     if not (run / FILE).is_file():
         raise UsageError(f"{run} is not a run folder (it has no {FILE})")
-    settings = degan.settings.load(run / FILE, words.set, is_start=False)
+    settings = degan.settings.load(run / FILE, arguments.set, is_start=False)
     if not isinstance(settings.mode, OneShot):
         raise UsageError(f"{run} is not a one-shot run; its mode.name is {settings.mode.__struct_config__.tag}")
     workers = sorted(int(path.parent.name[1:]) for path in run.glob(f"w[0-9]*/{FOLDER}"))
-    if words.worker is not None:
-        workers = [worker for worker in workers if worker == words.worker]
+    if arguments.worker is not None:
+        workers = [worker for worker in workers if worker == arguments.worker]
     if not workers:
-        whose = "no worker" if words.worker is None else f"worker {words.worker}"
+        whose = "no worker" if arguments.worker is None else f"worker {arguments.worker}"
         raise UsageError(f"{run}: {whose} has bundles here; bundles appear when the teachers finish training")
     device = pick_device(settings.device)
     for worker in workers:
@@ -74,5 +74,5 @@ def _distill(words: argparse.Namespace) -> int:
 
         learner = of_source(settings, source, worker, device)
         shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)
-        Stages.of_worker(settings, run / f"w{worker}", learner, shard, evaluator, show, show).run(words.stage)
+        Stages.of_worker(settings, run / f"w{worker}", learner, shard, evaluator, show, show).run(arguments.stage)
     return 0

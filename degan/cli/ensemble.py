@@ -52,48 +52,46 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _ensemble(words: argparse.Namespace) -> int:
+def _ensemble(arguments: argparse.Namespace) -> int:
     for name, least in (("size", 1), ("generations", 0), ("seed", 0), ("samples", 2)):
-        value = getattr(words, name)
+        value = getattr(arguments, name)
         if value is not None and not least <= value < 2**63:
             raise UsageError(f"--{name} {value}: expected {least} or more")
-    if words.out.exists() and (not words.out.is_dir() or any(words.out.iterdir())):
-        raise UsageError(f"--out {words.out}: it exists and is not empty; give a new folder")
-    if words.lipizzaner:
-        return _bring_over(words)
+    if arguments.out.exists() and (not arguments.out.is_dir() or any(arguments.out.iterdir())):
+        raise UsageError(f"--out {arguments.out}: it exists and is not empty; give a new folder")
+    if arguments.lipizzaner:
+        return _import_lipizzaner(arguments)
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.cellular.ensemble.pool import Pool
 
-    pool = Pool(words.run, words.set, words.inception, words.samples, words.seed)
-    found = pool.mix(words.size, words.generations)
+    pool = Pool(arguments.run, arguments.set, arguments.inception, arguments.samples, arguments.seed)
+    found = pool.mix(arguments.size, arguments.generations)
     try:
-        pool.write(words.out, found)
+        pool.write(arguments.out, found)
     except OSError as error:
-        raise UsageError(f"cannot write {words.out}: {error.strerror or error}") from None
+        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     cell, score = pool.best_cell()
     print(f"{len(found.weights)} of {len(pool.generators)} generators: distance {found.score:.4g}")
     for origin, weight in sorted(found.weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  cell {origin[0]}, generation {origin[2]}")
-    print(
-        f"the best cell: {cell}, distance {score:.4g}; {words.generations} steps of the weights: {found.took_s:.1f} s"
-    )
-    print(as_called(f"python -m degan.generate {words.out} --mixture --out samples.png"))
+    print(f"the best cell: {cell}, distance {score:.4g}; {arguments.generations} weight steps: {found.took_s:.1f} s")
+    print(as_called(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
     return 0
 
 
-def _bring_over(words: argparse.Namespace) -> int:
+def _import_lipizzaner(arguments: argparse.Namespace) -> int:
     """Import a Lipizzaner client's mixture as an ensemble."""
     default = _parser().get_default
     for name in ("size", "samples", "generations", "seed", "inception", "set"):
-        if getattr(words, name) != default(name):
+        if getattr(arguments, name) != default(name):
             raise UsageError(f"--lipizzaner imports a mixture unchanged; remove --{name}")
     from degan.research.cellular.ensemble import lipizzaner
 
     try:
-        weights = lipizzaner.bring_over(words.run, words.out)
+        weights = lipizzaner.bring_over(arguments.run, arguments.out)
     except OSError as error:
-        raise UsageError(f"cannot write {words.out}: {error.strerror or error}") from None
+        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     for name, weight in sorted(weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  {name}")
-    print(as_called(f"python -m degan.generate {words.out} --mixture --out samples.png"))
+    print(as_called(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
     return 0

@@ -23,7 +23,7 @@ from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
 
 
-class Chosen(NamedTuple):
+class EvaluationData(NamedTuple):
     """The settings with which the data is read.
 
     Attributes:
@@ -36,12 +36,12 @@ class Chosen(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, overrides: Sequence[str]) -> Chosen:
+def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, overrides: Sequence[str]) -> EvaluationData:
     """The data for one model, with `--part` and `--set`. Raises UsageError: it cannot be read, or does not fit."""
     if settings.data.name not in OF_SITES:
         if part == "all":
             raise UsageError(f"--part all: is for a folder or a custom dataset, not {settings.data.name}; leave it out")
-        return Chosen(settings)
+        return EvaluationData(settings)
 
     homes = worker_folders(run).values()
     records = [record for home in homes if (record := read_object(home / DATA))]
@@ -52,7 +52,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
         found = None
     digests = {saved.data_digest, *(record.get("digest") for record in records)}
     if found is not None and part != "all" and (part is not None or found.digest in digests):
-        return Chosen(settings if found.digest == saved.data_digest else _with_classes(settings, saved))
+        return EvaluationData(settings if found.digest == saved.data_digest else _with_classes(settings, saved))
 
     external = _with_classes(settings, saved, external=True)
     if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):
@@ -63,21 +63,21 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     histories = [one for one in map(history.of_home, homes) if one is not None]
     if whole.history is None or not histories:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
-            return Chosen(_with_classes(settings, saved))
+            return EvaluationData(_with_classes(settings, saved))
         unknown = "the run has no record of its training samples; if it has trained on these, add --part test"
-        return Chosen(external, None, (*notes, unknown))
+        return EvaluationData(external, None, (*notes, unknown))
 
     seen_before = set().union(*(one.trained for one in histories))
     contents = whole.history.training_contents(len(whole.read("train")))
     own = [{entry.content for entry in one.entries} & one.trained for one in histories]
     if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in own):
         # The run's own data, which has grown or changed.
-        return Chosen(_with_classes(settings, saved))
+        return EvaluationData(_with_classes(settings, saved))
     is_unseen = ~np.isin(whole.history.known_as(contents, seen_before), list(seen_before))
     if not is_unseen.any():
         raise UsageError(f"data.root: the run has trained on all {len(contents):,} samples here; name other data")
     seen = [f"{(~is_unseen).sum():,} samples are left out, because the run has trained on them"] * (not is_unseen.all())
-    return Chosen(external, is_unseen, (*notes, *seen))
+    return EvaluationData(external, is_unseen, (*notes, *seen))
 
 
 def check_preprocessing(settings: Experiment, saved: Saved) -> None:

@@ -72,26 +72,26 @@ def evaluate(arguments: argparse.Namespace) -> int:
     if arguments.part == "valid" and settings.classifier is None:
         raise UsageError("--part valid: is for classifiers and custom models; leave it out")
 
-    benches: dict[str | None, _Bench] = {}
+    setups: dict[str | None, _EvaluationSetup] = {}
     all_saved = []
     for worker in workers:
         saved = first if worker == first.worker else Saved.load(run, worker, arguments.model)
         of_site = settings.at_site(worker)
-        if is_new := of_site.data.folder not in benches:
-            benches[of_site.data.folder] = _Bench(run, of_site, saved, arguments)
-        bench = benches[of_site.data.folder]
-        bench.check(saved)
+        if is_new := of_site.data.folder not in setups:
+            setups[of_site.data.folder] = _EvaluationSetup(run, of_site, saved, arguments)
+        setup = setups[of_site.data.folder]
+        setup.check(saved)
         if is_new:
-            bench.announce()
+            setup.announce()
         if arguments.mean:
             all_saved.append(saved)
         else:
-            _show(f"w{worker}", worker, saved.step, bench.measure(saved), arguments.json)
-    for root, bench in benches.items() if arguments.mean else ():
+            _show(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json)
+    for root, setup in setups.items() if arguments.mean else ():
         mean, distance = Saved.mean(all_saved)
-        label = f"mean at {root}" if len(benches) > 1 else "mean"
+        label = f"mean at {root}" if len(setups) > 1 else "mean"
         _show(
-            label, label, mean.step, [*bench.measure(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json
+            label, label, mean.step, [*setup.measure(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json
         )
     return 0
 
@@ -109,15 +109,15 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     if settings.data.name == "folder" and settings.data.folder is None:
         raise UsageError(f"{file} names no data; add --set data.root=DIR")
 
-    bench = _Bench(file, settings, saved, arguments)
-    bench.check(saved)
-    evaluated_data.check_preprocessing(bench.settings, saved)
-    bench.announce()
-    _show(file.name, saved.worker, saved.step, bench.measure(saved), arguments.json)
+    setup = _EvaluationSetup(file, settings, saved, arguments)
+    setup.check(saved)
+    evaluated_data.check_preprocessing(setup.settings, saved)
+    setup.announce()
+    _show(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
     return 0
 
 
-class _Bench:
+class _EvaluationSetup:
     """The data of one root, and the evaluator of models on it. Raises UsageError: the data cannot be used."""
 
     def __init__(self, run: Path, settings: degan.settings.Experiment, saved: Saved, arguments: argparse.Namespace):

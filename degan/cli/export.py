@@ -45,37 +45,37 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _export(words: argparse.Namespace) -> int:
-    if words.out.suffix not in KINDS:
-        raise UsageError(f"--out {words.out}: expected a file that ends with {', '.join(KINDS)}")
+def _export(arguments: argparse.Namespace) -> int:
+    if arguments.out.suffix not in KINDS:
+        raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
     # Torch takes seconds to load; a mistyped ending is reported before that.
     from degan.cli import model_card
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
     from degan.storage.artifacts.script_model import ScriptModel, is_of_script
 
-    if is_of_script(words.run):
-        found = ScriptModel.load(words.run, words.worker, words.model)
-        found.export(words.out)
+    if is_of_script(arguments.run):
+        found = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
+        found.export(arguments.out)
         lacks = f"; it lacks {found.lacks}, so load it by degan.load(FILE, model)" if found.lacks else ""
-        print(f"worker {found.origin.worker} after step {found.origin.step} in {words.out}{lacks}")
-        _write_card(words, lambda: model_card.of_script(found.origin, words.run), words.run.is_dir())
+        print(f"worker {found.origin.worker} after step {found.origin.step} in {arguments.out}{lacks}")
+        _write_card(arguments, lambda: model_card.of_script(found.origin, arguments.run), arguments.run.is_dir())
         return 0
 
-    saved = Saved.load(words.run, words.worker, words.model)
-    described, difference = export(saved, words.out)
-    told = f"{saved.label} in {words.out}"
+    saved = Saved.load(arguments.run, arguments.worker, arguments.model)
+    described, difference = export(saved, arguments.out)
+    message = f"{saved.label} in {arguments.out}"
     if described.kind == "model" and difference is not None:
-        told += f", with the inputs {', '.join(one.name for one in described.inputs)}"
-    print(told if difference is None else f"{told}; its outputs match to within {difference:.1g}")
-    _write_card(words, lambda: model_card.text(saved, described, words.run))
+        message += f", with the inputs {', '.join(one.name for one in described.inputs)}"
+    print(message if difference is None else f"{message}; its outputs match to within {difference:.1g}")
+    _write_card(arguments, lambda: model_card.text(saved, described, arguments.run))
     return 0
 
 
-def _write_card(words: argparse.Namespace, text: Callable[[], str], is_known: bool = True) -> None:
-    card = words.out.with_name(f"{words.out.name}.md")
+def _write_card(arguments: argparse.Namespace, text: Callable[[], str], is_known: bool = True) -> None:
+    card = arguments.out.with_name(f"{arguments.out.name}.md")
     # The card of an earlier export would be mistaken for this one's.
     card.unlink(missing_ok=True)
-    if is_known and not words.no_card:
+    if is_known and not arguments.no_card:
         write_whole(card, text())
         print(f"its card is {card}")

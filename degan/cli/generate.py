@@ -50,30 +50,32 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _generate(words: argparse.Namespace) -> int:
-    kind = _kind(words.out)
-    _check(words, kind)
+def _generate(arguments: argparse.Namespace) -> int:
+    kind = _kind(arguments.out)
+    _check(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import Sampler
-    from degan.synthetic.output import Request, write
+    from degan.synthetic.output import SampleRequest, write
 
-    run = Path(words.run)
-    sampler = Sampler.load(run, words.worker if words.cell is None else words.cell, words.model, words.device)
-    request = Request(
+    run = Path(arguments.run)
+    sampler = Sampler.load(
+        run, arguments.worker if arguments.cell is None else arguments.cell, arguments.model, arguments.device
+    )
+    request = SampleRequest(
         run=run,
-        path=Path(words.out),
-        kind="dataset" if words.dataset else kind,
-        count=words.count,
-        seed=words.seed,
-        labels=sampler.drawn if words.label is None else (sampler.label_of(words.label, _note),),
-        drop_copies=words.drop_copies,
-        data=degan.settings.load(run / FILE, words.set, is_start=False).data if words.set else None,
+        path=Path(arguments.out),
+        kind="dataset" if arguments.dataset else kind,
+        count=arguments.count,
+        seed=arguments.seed,
+        labels=sampler.drawn if arguments.label is None else (sampler.label_of(arguments.label, _note),),
+        drop_copies=arguments.drop_copies,
+        data=degan.settings.load(run / FILE, arguments.set, is_start=False).data if arguments.set else None,
     )
     try:
         results = write(sampler, request, _note)
     except OSError as error:
-        raise UsageError(f"cannot write {words.out}: {error.strerror or error}") from None
-    print(f"{words.count} samples {sampler.origin} in {words.out}", *results, sep="\n")
+        raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
+    print(f"{arguments.count} samples {sampler.origin} in {arguments.out}", *results, sep="\n")
     return 0
 
 
@@ -81,23 +83,23 @@ def _note(text: str) -> None:
     print(f"degan.generate: {text}", file=sys.stderr)
 
 
-def _check(words: argparse.Namespace, kind: str) -> None:
+def _check(arguments: argparse.Namespace, kind: str) -> None:
     """Refuse options that are out of range or do not fit together. Raises UsageError."""
-    if not 1 <= words.count < 2**63:
-        raise UsageError(f"--count {words.count}: expected 1 to {2**63 - 1}")
-    if not 0 <= words.seed < 2**63:
-        raise UsageError(f"--seed {words.seed}: expected 0 to {2**63 - 1}")
-    if words.model == "mixture" and words.worker is not None:
+    if not 1 <= arguments.count < 2**63:
+        raise UsageError(f"--count {arguments.count}: expected 1 to {2**63 - 1}")
+    if not 0 <= arguments.seed < 2**63:
+        raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
+    if arguments.model == "mixture" and arguments.worker is not None:
         raise UsageError("--mixture takes the mixture of a cell; choose it by --cell, without --worker")
-    if words.cell is not None and words.model != "mixture":
+    if arguments.cell is not None and arguments.model != "mixture":
         raise UsageError("--cell chooses a mixture; add --mixture")
-    if (words.dataset or words.drop_copies) and Path(words.run).is_file():
+    if (arguments.dataset or arguments.drop_copies) and Path(arguments.run).is_file():
         raise UsageError("--dataset and --drop-copies check against the run's data; name its folder, not an export")
-    if words.dataset and kind != "folder":
-        raise UsageError(f"--dataset writes a folder, and --out {words.out} is a file; use --out DIR/")
-    if words.set and not (words.dataset or words.drop_copies):
+    if arguments.dataset and kind != "folder":
+        raise UsageError(f"--dataset writes a folder, and --out {arguments.out} is a file; use --out DIR/")
+    if arguments.set and not (arguments.dataset or arguments.drop_copies):
         raise UsageError("--set says where the data of the checks is; add --dataset or --drop-copies, or leave it out")
-    for setting in words.set:
+    for setting in arguments.set:
         if not setting.startswith("data.") or setting.startswith(("data.split", "data.download")):
             raise UsageError(f"--set {setting.partition('=')[0]}: expected where the data is, as data.root=DIR")
 

@@ -47,18 +47,25 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _predict(words: argparse.Namespace) -> int:
+def _predict(arguments: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.data.names import shown
     from degan.prediction.run import Request, predict
 
     request = Request(
-        words.run, words.inputs, words.out, words.worker, words.model, words.device, words.window, words.as_samples
+        arguments.run,
+        arguments.inputs,
+        arguments.out,
+        arguments.worker,
+        arguments.model,
+        arguments.device,
+        arguments.window,
+        arguments.as_samples,
     )
     result = predict(request, keeps_answers=False)
     for line in [*result.notes, *(f"no prediction for {shown(name)}: {why}" for name, why in result.failed.items())]:
         print(f"degan.predict: {line}", file=sys.stderr)
 
     lacking = f"; {len(result.failed):,} could not be predicted" * bool(result.failed)
-    print(f"{result.count:,} prediction{'s' * (result.count != 1)} of {result.training} in {words.out}{lacking}")
+    print(f"{result.count:,} prediction{'s' * (result.count != 1)} of {result.training} in {arguments.out}{lacking}")
     return 0

@@ -56,54 +56,55 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _print(words: argparse.Namespace) -> int:
-    if not 0 < words.delta < 1:
-        raise UsageError(f"--delta {words.delta:g}: expected a number above 0 and below 1")
+def _print(arguments: argparse.Namespace) -> int:
+    if not 0 < arguments.delta < 1:
+        raise UsageError(f"--delta {arguments.delta:g}: expected a number above 0 and below 1")
     for name, least in (("every", 1), ("coalition", 0)):
-        if (given := getattr(words, name)) < least:
+        if (given := getattr(arguments, name)) < least:
             raise UsageError(f"--{name} {given}: expected {least} or more")
-    file = chosen_file(words.file, os.environ)
-    settings = degan.settings.load(file, words.set, is_start=not Path(file).is_dir(), code=words.code)
+    file = chosen_file(arguments.file, os.environ)
+    settings = degan.settings.load(file, arguments.set, is_start=not Path(file).is_dir(), code=arguments.code)
     if settings.has_epsilon:
-        return _print_epsilon(settings, words)
-    releases = _releases(settings, Path(file), words)
-    found = account(settings, words.delta, words.every, words.coalition, releases=releases)
+        return _print_epsilon(settings, arguments)
+    releases = _releases(settings, Path(file), arguments)
+    found = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
     if found is None:
         raise UsageError(
             "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"
         )
-    if words.coalition and found.pairs is not None and found.coalition is None:
-        raise UsageError(f"--coalition {words.coalition}: no worker has that many neighbours")
+    if arguments.coalition and found.pairs is not None and found.coalition is None:
+        raise UsageError(f"--coalition {arguments.coalition}: no worker has that many neighbours")
     record = json.dumps(found.as_record())
-    print(record if words.json else "\n".join(tables(found)))
-    if Path(file).is_dir() and (words.delta, words.every, words.set) == (DELTA, 1, []):
+    print(record if arguments.json else "\n".join(tables(found)))
+    if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
         # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
         write_whole(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
     return 0
 
 
-def _print_epsilon(settings: Experiment, words: argparse.Namespace) -> int:
+def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
     """The guarantee of `privacy.epsilon`, which needs no account."""
-    if (words.delta, words.every, words.coalition) != (DELTA, 1, 0):
+    if (arguments.delta, arguments.every, arguments.coalition) != (DELTA, 1, 0):
         raise UsageError("--delta, --every and --coalition are for gossip; this experiment has privacy.delta")
-    privacy, lines = settings.privacy, protection.statement(settings)
+    privacy = settings.privacy
+    lines = protection.statement(settings)
     assert privacy.epsilon is not None, "the caller has seen it"
     mu = mu_of(privacy.epsilon, privacy.delta)
     record = {"epsilon": privacy.epsilon, "delta": privacy.delta, "mu": mu, "statement": lines}
-    print(json.dumps(record) if words.json else "\n".join(lines))
+    print(json.dumps(record) if arguments.json else "\n".join(lines))
     return 0
 
 
-def _releases(settings: Experiment, file: Path, words: argparse.Namespace) -> Releases:
+def _releases(settings: Experiment, file: Path, arguments: argparse.Namespace) -> Releases:
     """The releases of one step. For an algorithm other than gossip they come from its run, or from a rehearsal."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
     record = read_object(file / PRIVACY) if file.is_dir() else {}
-    if "vectors" in record and all(item.startswith(("mode.noise", "run.")) for item in words.set):
+    if "vectors" in record and all(item.startswith(("mode.noise", "run.")) for item in arguments.set):
         return Releases(int(record["exchanges"]), int(record["vectors"]))
     from degan import user_code
     from degan.runtime.guarantee import rehearsed_releases
 
-    user_code.use(words.code)
+    user_code.use(arguments.code)
     return rehearsed_releases(settings)

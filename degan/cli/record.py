@@ -32,14 +32,16 @@ def _record(argv: Sequence[str] | None) -> int:
     parser = console.Parser(prog="degan record", description="List what the workers of a run have sent, by day.")
     parser.add_argument("run", metavar="RUN", type=Path, help="a run folder")
     parser.add_argument("--json", action="store_true", help="print the records as JSON, with their digests")
-    words = parser.parse_args(argv)
-    sent = {path.parent.name: read_lines(path) for path in sorted(words.run.glob(f"w*/{SENT}"))}
+    arguments = parser.parse_args(argv)
+    sent = {path.parent.name: read_lines(path) for path in sorted(arguments.run.glob(f"w*/{SENT}"))}
     if not sent:
-        raise UsageError(f"{words.run} has no w*/{SENT}; the workers write it with run.record: true")
-    if words.json:
+        raise UsageError(f"{arguments.run} has no w*/{SENT}; the workers write it with run.record: true")
+    if arguments.json:
         print(json.dumps([{"worker": worker, **line} for worker, lines in sent.items() for line in lines], indent=2))
         return 0
-    experiment = read_run(words.run, has_pictures=False).experiment if (words.run / SETTINGS).is_file() else None
+    experiment = (
+        read_run(arguments.run, has_pictures=False).experiment if (arguments.run / SETTINGS).is_file() else None
+    )
     seats = dict(enumerate(experiment.seats)) if experiment else {}
     names = {f"{prefix}{worker}": seat for worker, seat in seats.items() for prefix in ("", "w")}
     rows = [(names.get(worker, worker), *_row(line, names)) for worker, lines in sent.items() for line in lines]
@@ -52,9 +54,9 @@ def _record(argv: Sequence[str] | None) -> int:
     if any(line.get("kind") in of_stats for lines in sent.values() for line in lines):
         print("Statistics have no noise, and no epsilon covers them; small counts were suppressed.")
         return 0
-    print(_guarantee(words.run))
+    print(_guarantee(arguments.run))
     if experiment and experiment.privacy.has_secure_sum:
-        print(*identities.summaries(words.run, experiment), sep="\n")
+        print(*identities.summaries(arguments.run, experiment), sep="\n")
     return 0
 
 
@@ -84,5 +86,5 @@ def _guarantee(folder: Path) -> str:
     if run.privacy or run.experiment is not None and has_noise(run.experiment):
         return as_called(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
     if run.experiment is None:
-        return f"{folder} has no readable settings, which tell whether noise was added."
+        return f"{folder} has no readable settings, so it is unknown whether noise was added."
     return "Nothing was clipped, and no noise was added: what was sent may reveal something about single samples."

@@ -21,7 +21,7 @@ from degan.models.private_classifier import PrivateNetwork
 from degan.models.private_generator import Generator
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.generator_recipe import GeneratorRecipe
-from degan.research.privacy.recipe import Recipe, State
+from degan.research.privacy.recipe import PrivateRecipe, State
 from degan.research.privacy.site import Site
 from degan.settings.private_defaults import SPARE_ROUNDS
 from degan.settings.schema.experiment import Experiment
@@ -33,7 +33,7 @@ from degan.utils.command_names import resume_option
 MODEL, STAGE, STATE, SUMS = "model", "stage", "state", "sums"
 
 
-def recipe_of(settings: Experiment, learner: Learner) -> Recipe:
+def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
     """The recipe of an experiment with an epsilon, for the network of this learner."""
     if isinstance(settings.model, PrivateGenerator):
         generator = learner.modules[GENERATOR]
@@ -44,7 +44,7 @@ def recipe_of(settings: Experiment, learner: Learner) -> Recipe:
     return ClassifierRecipe(classifier)
 
 
-def sizes_of(recipe: Recipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
+def sizes_of(recipe: PrivateRecipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
     """The number of values of the shared vectors and of an answer, by name; the same in every round."""
     state_size = sum(array.size for array in recipe.start().values())
     return {MODEL: model_size, STAGE: 1, STATE: state_size}, {SUMS: recipe.answer_size}
@@ -66,10 +66,11 @@ class PrivateRounds(OnRounds):
         return self._packed(self.model, 0, self._site.recipe.start())
 
     def answer(self, asked: Vectors) -> Vectors:
-        site, began_s = self._site, time.monotonic()
-        question = hashlib.sha256(b"".join(asked[name].tobytes() for name in (MODEL, STAGE, STATE))).digest()
-        if self._answered is None or self._answered[0] != question or site.noise_sites > 1:
-            self._answered = question, site.release(self._stage(asked), self._state(asked))
+        site = self._site
+        began_s = time.monotonic()
+        request = hashlib.sha256(b"".join(asked[name].tobytes() for name in (MODEL, STAGE, STATE))).digest()
+        if self._answered is None or self._answered[0] != request or site.noise_sites > 1:
+            self._answered = request, site.release(self._stage(asked), self._state(asked))
         self.note(stage=self._stage(asked))
         if site.tick_s:
             # The time of the computation grows with the number of images.

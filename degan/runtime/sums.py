@@ -100,7 +100,7 @@ class SumOverSites:
         began_s, poll_s, line_s = time.monotonic(), FIRST_POLL_S, FIRST_LINE_S
         while True:
             check()
-            self._look()
+            self._poll_leases()
             # If others are already training, their total applies, even if the data has changed since.
             ways = (self._added, self._of_a_peer) if begins_together else (self._of_a_peer, self._added)
             if total := next(filter(None, (way() for way in ways)), None):
@@ -131,7 +131,7 @@ class SumOverSites:
             return f"{' or '.join(str(peer) for peers in self._bus.servers for peer in peers)}, which adds them up"
         return ", ".join(str(worker) for worker in range(len(self._seats)) if worker not in self._terms)
 
-    def _look(self) -> None:
+    def _poll_leases(self) -> None:
         """Record peers that joined after the rendezvous. An unrenewed lease may be left from an earlier run."""
         for server in range(len(self._bus.servers)):
             try:

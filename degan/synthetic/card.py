@@ -19,7 +19,7 @@ from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import Sampler
 from degan.synthetic.guarantee import INHERITED, Guarantee
 from degan.synthetic.membership import LEAST_PAIRS, Membership
-from degan.synthetic.reals import Reals
+from degan.synthetic.reals import RealImages
 from degan.synthetic.usefulness import Utility
 
 # Without metadata.csv among its files, `datasets` makes a ClassLabel of the folders, numbered as torchvision's.
@@ -47,7 +47,7 @@ _NO_DATA = "The training data was not available when the set was written."
 
 
 @dataclass
-class Card:
+class DatasetCard:
     """The content of a dataset card; a check that has not run is None.
 
     Attributes:
@@ -61,7 +61,7 @@ class Card:
     seed: int
     folders: Sequence[str]
     counts: Counter[int] = field(default_factory=Counter)
-    reals: Reals | None = None
+    reals: RealImages | None = None
     copies: CopyCheck | None = None
     is_filtered: bool = False
     membership: Membership | None = None

@@ -23,8 +23,8 @@ import torch
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.synthetic.drawing import Sampler
-from degan.synthetic.nearest import CANDIDATES, Index
-from degan.synthetic.reals import Reals
+from degan.synthetic.nearest import CANDIDATES, NearestIndex
+from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
 FALSE_ALARMS, STRICT_FALSE_ALARMS = 0.01, 0.25
@@ -54,8 +54,8 @@ class CopyCheck:
         checked, flagged: by label, how many samples have been checked, and how many of them are near-copies.
     """
 
-    def __init__(self, reals: Reals) -> None:
-        self._index = Index(reals.training.samples)
+    def __init__(self, reals: RealImages) -> None:
+        self._index = NearestIndex(reals.training.samples)
         class_size = int(reals.training.labels.unique(return_counts=True)[1].median())
         self.rank = min(max(class_size // 2, 2), CANDIDATES)
         self.checked: Counter[int] = Counter()

@@ -63,7 +63,8 @@ class Sampler:
             )
         place = for_command(device, saved.settings.device)
         saved.move_to(place)
-        mixture, is_conditional = saved.mixture, saved.settings.conditional
+        mixture = saved.mixture
+        is_conditional = saved.settings.conditional
         owner = saved.worker if mixture is None else mixture.cell
         home = run if owner is None else run / f"w{owner}"
 
@@ -95,7 +96,8 @@ class Sampler:
             balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
                 a seed keeps the samples that it has always had.
         """
-        turn, done = torch.tensor(labels), 0
+        turn = torch.tensor(labels)
+        done = 0
         for generate, latents in self.passes(count, torch.Generator().manual_seed(seed)):
             chosen = turn[(torch.arange(len(latents)) + (done if balanced else 0)) % len(turn)]
             yield Batch(generate(latents, chosen if self.classes else None), chosen)
@@ -114,7 +116,8 @@ class Sampler:
         if not self.classes:
             raise UsageError(f"{where}: the generator has no classes, because the run is not conditional")
 
-        indices, named = range(len(self.classes)), self._named(word)
+        indices = range(len(self.classes))
+        named = self._named(word)
         label = _integer(word)
         if label is not None and label in indices:
             if named not in (None, label):

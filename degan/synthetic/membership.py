@@ -16,8 +16,8 @@ import torch
 
 from degan.research.attack.measures import Trial, membership
 from degan.synthetic.drawing import Sampler
-from degan.synthetic.nearest import Index, small
-from degan.synthetic.reals import Reals
+from degan.synthetic.nearest import NearestIndex, small
+from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
 # With fewer pairs of a training and a held-out image a bootstrap interval is too narrow.
@@ -50,7 +50,7 @@ class Membership:
         return self.low > 0.5
 
 
-def measure(sampler: Sampler, reals: Reals, seed: int) -> Membership | None:
+def measure(sampler: Sampler, reals: RealImages, seed: int) -> Membership | None:
     """Run the test; None if there are fewer than `LEAST_PAIRS` pairs."""
     parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
     patients = reals.patients or [np.arange(len(labels)) for labels in parts]
@@ -63,7 +63,7 @@ def measure(sampler: Sampler, reals: Reals, seed: int) -> Membership | None:
 
     count = min(max(2 * len(reals.training.labels), _LEAST_SAMPLES), _MOST_SAMPLES)
     batches = sampler.batches(count, spawn_seed(seed, "membership"), sampler.drawn)
-    index = Index(torch.cat([small(batch.samples) for batch in batches]))
+    index = NearestIndex(torch.cat([small(batch.samples) for batch in batches]))
 
     images = torch.cat([reals.training.samples[members], reals.held_out.samples[others]])
     ids = np.arange(len(images))

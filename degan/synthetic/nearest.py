@@ -30,7 +30,7 @@ def small(images: torch.Tensor) -> torch.Tensor:
     return reduce(images.nan_to_num(-1.0).clamp(-1, 1))
 
 
-class Index:
+class NearestIndex:
     """A set of images, prepared for the search.
 
     Args:

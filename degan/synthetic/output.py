@@ -15,11 +15,11 @@ from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import Samples
 from degan.synthetic import guarantee, membership, usefulness
-from degan.synthetic.card import Card, copies_found
+from degan.synthetic.card import DatasetCard, copies_found
 from degan.synthetic.copies import CopyCheck, Replacer
 from degan.synthetic.drawing import Sampler
 from degan.synthetic.nearest import small
-from degan.synthetic.reals import Reals
+from degan.synthetic.reals import RealImages
 
 _WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
 # The classifier of the utility draws about this many samples in its whole training.
@@ -29,7 +29,7 @@ Note = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Request:
+class SampleRequest:
     """What the user asks for.
 
     Attributes:
@@ -49,7 +49,7 @@ class Request:
     data: Data | None = None
 
 
-def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
+def write(sampler: Sampler, request: SampleRequest, note: Note) -> list[str]:
     """Write the samples; returns the results of the checks, one line each.
 
     Args:
@@ -70,7 +70,7 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
     if request.drop_copies and not made.are_images:
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
-    card = Card(sampler, request.seed, made.folders, is_filtered=request.drop_copies)
+    card = DatasetCard(sampler, request.seed, made.folders, is_filtered=request.drop_copies)
     given_up: list[int] = []
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
@@ -95,7 +95,7 @@ def write(sampler: Sampler, request: Request, note: Note) -> list[str]:
     return [] if card.copies is None else [f"copy check: {copies_found(card.copies, is_filtered=True)}"]
 
 
-def _guarantee(sampler: Sampler, request: Request, note: Note) -> guarantee.Guarantee | None:
+def _guarantee(sampler: Sampler, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
     """The generator's own guarantee, or the one that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
@@ -107,10 +107,10 @@ def _guarantee(sampler: Sampler, request: Request, note: Note) -> guarantee.Guar
         return None
 
 
-def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
+def _reals(sampler: Sampler, request: SampleRequest, note: Note) -> RealImages | None:
     """The real images; None if they are missing and not required. Raises UsageError."""
     try:
-        return Reals.load(sampler, request.data or sampler.settings.data)
+        return RealImages.load(sampler, request.data or sampler.settings.data)
     except UsageError as error:
         fix = "--code FILE" if sampler.settings.data.name == "own" else "--set data.root=DIR"
         problem = f"the checks need the training data ({fix}): {error}"
@@ -120,7 +120,7 @@ def _reals(sampler: Sampler, request: Request, note: Note) -> Reals | None:
         return None
 
 
-def _notes(request: Request, made: Samples, card: Card, given_up: list[int]) -> Iterator[str]:
+def _notes(request: SampleRequest, made: Samples, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
     """The warnings about the written samples."""
     names = made.classes or made.folders
     if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
@@ -153,7 +153,7 @@ def _notes(request: Request, made: Samples, card: Card, given_up: list[int]) -> 
         yield f"some readers would misread class names, so the labels have {few(changed)}"
 
 
-def _write_dataset(path: Path, made: Samples, card: Card) -> None:
+def _write_dataset(path: Path, made: Samples, card: DatasetCard) -> None:
     """Write the dataset, and complete `card` with its counts and measurements."""
     kept: list[Batch] = []
 

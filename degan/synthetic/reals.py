@@ -22,7 +22,7 @@ _CHUNK = 256
 
 
 @dataclass(frozen=True)
-class Reals:
+class RealImages:
     """Images with their labels, each averaged down to at most 32 pixels and in random order.
 
     Attributes:
@@ -40,7 +40,7 @@ class Reals:
     patients: tuple[np.ndarray, np.ndarray] | None = None
 
     @classmethod
-    def load(cls, sampler: Sampler, data: Data) -> Reals:
+    def load(cls, sampler: Sampler, data: Data) -> RealImages:
         """Read the data, and download nothing.
 
         With `split: {kind: own}` the training images are this site's. Any other split divides one dataset, which is

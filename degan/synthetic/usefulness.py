@@ -9,7 +9,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.metrics import utility
-from degan.synthetic.reals import Reals
+from degan.synthetic.reals import RealImages
 from degan.training.random_generators import CPU
 
 
@@ -30,7 +30,7 @@ class Utility:
     real_images: int
 
 
-def measure(samples: Batch, reals: Reals, classes: int, device: torch.device = CPU) -> Utility | None:
+def measure(samples: Batch, reals: RealImages, classes: int, device: torch.device = CPU) -> Utility | None:
     """Train and test both classifiers; None unless there are two classes, and real images of the samples' classes."""
     held_out, training = (_of_classes(part, samples.labels.unique()) for part in (reals.held_out, reals.training))
     if len(samples.labels.unique()) < 2 or not len(held_out.labels) or not len(training.labels):

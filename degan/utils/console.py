@@ -22,7 +22,7 @@ FIX = 2
 # The exit code of a worker that has lost all of its peers.
 ISOLATED = 3
 # A shell's exit codes for SIGINT and SIGPIPE.
-INTERRUPTED, NOBODY_READS = 130, 141
+INTERRUPTED, BROKEN_PIPE = 130, 141
 
 
 class Parser(argparse.ArgumentParser):
@@ -61,7 +61,7 @@ def run(name: str, command: Callable[[], int]) -> int:
     except UsageError as error:
         return _refuse(name, str(error))
     except BrokenPipeError:
-        return NOBODY_READS
+        return BROKEN_PIPE
     except KeyboardInterrupt:
         return INTERRUPTED
     except OSError as error:

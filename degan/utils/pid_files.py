@@ -14,7 +14,7 @@ from typing import IO
 from degan.utils.locks import NoLocksError, acquire, is_locked
 
 # A check of the lock, such as by a report, holds it for a moment.
-PATIENCE_S = 0.2
+LOCK_TIMEOUT_S = 0.2
 
 
 def hold(path: Path) -> IO[str] | None:
@@ -29,7 +29,7 @@ def hold(path: Path) -> IO[str] | None:
     if holder(path) is not None:
         return None
     try:
-        file = acquire(path, PATIENCE_S)
+        file = acquire(path, LOCK_TIMEOUT_S)
     except NoLocksError:
         file = path.open("r+", encoding="ascii")
     if file is not None:

@@ -62,11 +62,11 @@ def libraries_aside() -> Callable[[], None]:
     """Save the states of both global generators; returns a function that restores them."""
     python, numpy = random.getstate(), np.random.get_state()
 
-    def bring_back() -> None:
+    def restore() -> None:
         random.setstate(python)
         np.random.set_state(numpy)
 
-    return bring_back
+    return restore
 
 
 @contextlib.contextmanager
@@ -77,11 +77,11 @@ def libraries_seeded(seed: int) -> Iterator[None]:
     """
     # numpy's type stubs lack this name.
     names = vars(bit_generator)
-    bring_back, randbits = libraries_aside(), names["randbits"]
+    restore, randbits = libraries_aside(), names["randbits"]
     seed_libraries(seed)
     names["randbits"] = random.getrandbits
     try:
         yield
     finally:
         names["randbits"] = randbits
-        bring_back()
+        restore()

@@ -35,7 +35,7 @@ from degan.storage.runs.records import Records
 from degan.storage.runs.verdict import Comparison, Verdict
 from degan.synthetic import membership
 from degan.synthetic.drawing import Sampler
-from degan.synthetic.reals import Reals
+from degan.synthetic.reals import RealImages
 from degan.worker.setup import Setup
 from tests.degan.data.test_growth import Site, noise
 from tests.degan.reports.reading import text_of
@@ -379,4 +379,4 @@ def test_the_membership_test_counts_each_patient_once(tmp_path):
         "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
     }
     sampler = Sampler.load(degan.train(settings, out=tmp_path / "run", processes=False).folder, 0)
-    assert membership.measure(sampler, Reals.load(sampler, sampler.settings.data), seed=0).pairs == 12
+    assert membership.measure(sampler, RealImages.load(sampler, sampler.settings.data), seed=0).pairs == 12

@@ -16,7 +16,7 @@ from degan.research.privacy.releases import OF_GOSSIP, Releases
 WANTED = (1.0, 3.0, 10.0)
 
 
-class Worst(NamedTuple):
+class WorstCase(NamedTuple):
     """The worker about which some others learn most."""
 
     worker: int
@@ -53,7 +53,7 @@ class Account:
     pairs: np.ndarray | None = None
     why: str = ""
     distances: np.ndarray | None = None
-    coalition: Worst | None = None
+    coalition: WorstCase | None = None
 
     @property
     def change(self) -> float:
@@ -73,12 +73,12 @@ class Account:
         return epsilon_of(self.pairs, self.delta)
 
     @cached_property
-    def worst(self) -> Worst | None:
+    def worst(self) -> WorstCase | None:
         """The pair with the largest epsilon."""
         if self.epsilons is None:
             return None
         worker, attacker = divmod(int(self.epsilons.argmax()), len(self.epsilons))
-        return Worst(worker, (attacker,), float(self.epsilons[worker, attacker]))
+        return WorstCase(worker, (attacker,), float(self.epsilons[worker, attacker]))
 
     @property
     def by_distance(self) -> dict[int, tuple[float, float]]:

@@ -16,11 +16,11 @@ from itertools import combinations
 import numpy as np
 
 from degan.errors import UsageError
-from degan.research.privacy.account import Account, Worst
-from degan.research.privacy.exposure import NEVER, Deadline, TooLongError, exposure
+from degan.research.privacy.account import Account, WorstCase
+from degan.research.privacy.exposure import NEVER, TimeLimit, TooLongError, exposure
 from degan.research.privacy.gaussian import epsilon_of
 from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, noise_of
-from degan.research.privacy.view import Mixing, View, without
+from degan.research.privacy.view import Mixing, StepView, without
 from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
@@ -54,7 +54,8 @@ def account(
         UsageError: the graph is invalid, or `every` is above 1 and a sample affects all later steps.
         TooLongError: `wait_s` has passed before the guarantee is known.
     """
-    deadline, noise = Deadline(wait_s), noise_of(settings)
+    deadline = TimeLimit(wait_s)
+    noise = noise_of(settings)
     if noise is None:
         return None
     if every > 1 and settings.optimiser.algorithm != "sgd":
@@ -89,7 +90,8 @@ def account(
         signal = math.sqrt(releases.vectors) * _of_one_vector(found.noise, np.ones(found.steps * releases.exchanges))
         return replace(found, together=found.change * signal, why=why)
     graph = graph_of(settings)
-    mixing, absences = _mixing(settings, graph), _absences(settings, deadline)
+    mixing = _mixing(settings, graph)
+    absences = _absences(settings, deadline)
     # The noise of zip depends on the weights, and a dynamic graph changes them in each round.
     is_known = found.noise != "zip" or not graph.is_dynamic
     signal = together(mixing, found.steps, every, absences, deadline) if is_known else math.inf
@@ -97,7 +99,7 @@ def account(
     if why := _unknown(settings, graph):
         return replace(found, why=why)
     try:
-        seen = Seen(mixing, found.steps, every, absences, deadline)
+        seen = AttackerExposure(mixing, found.steps, every, absences, deadline)
         # One worker never learns more than all together, except by rounding.
         pairs = np.minimum(found.change * seen.pairs(), found.together)
         worst = seen.worst(coalition) if coalition else None
@@ -149,7 +151,7 @@ def _distances(weights: np.ndarray) -> np.ndarray:
     return found
 
 
-def _absences(settings: Experiment, deadline: Deadline) -> list[frozenset[int]]:
+def _absences(settings: Experiment, deadline: TimeLimit) -> list[frozenset[int]]:
     """The workers that sit out each step; empty if no worker ever does."""
     dropout = settings.mode_as(Gossip).dropout
     if not dropout.rate:
@@ -163,7 +165,7 @@ def _absences(settings: Experiment, deadline: Deadline) -> list[frozenset[int]]:
 
 
 def together(
-    mixing: Mixing, steps: int, every: int = 1, absences: Sequence[Collection[int]] = (), deadline: Deadline = NEVER
+    mixing: Mixing, steps: int, every: int = 1, absences: Sequence[Collection[int]] = (), deadline: TimeLimit = NEVER
 ) -> float:
     """mu of the worst worker against all others together, for a change of norm `std`.
 
@@ -203,7 +205,7 @@ def _clearness(mixing: Mixing, worker: int) -> float:
     return float(np.linalg.solve(sent @ sent.T, np.ones(len(sent))).sum())
 
 
-class Seen:
+class AttackerExposure:
     """mu of each worker against one attacker or a coalition, for changes of norm `std`.
 
     Args:
@@ -211,7 +213,9 @@ class Seen:
         deadline: for all results. After it every method raises TooLongError.
     """
 
-    def __init__(self, mixing: Mixing, steps: int, every: int, absences: Sequence[Collection[int]], deadline: Deadline):
+    def __init__(
+        self, mixing: Mixing, steps: int, every: int, absences: Sequence[Collection[int]], deadline: TimeLimit
+    ):
         self._mixing, self._steps, self._every, self._absences = mixing, steps, every, absences
         self._deadline = deadline
         weights = mixing.weights
@@ -220,9 +224,9 @@ class Seen:
 
     def by(self, attackers: Collection[int]) -> np.ndarray:
         """mu of each worker against the attackers, float64 (workers,); 0 for themselves."""
-        views: dict[Collection[int], View] = {}
+        views: dict[Collection[int], StepView] = {}
 
-        def view(step: int) -> View:
+        def view(step: int) -> StepView:
             absent = self._absences[step] if self._absences else frozenset()
             if absent not in views:
                 views[absent] = self._mixing.view(attackers, absent)
@@ -241,7 +245,7 @@ class Seen:
             return np.array([np.roll(first, worker) for worker in workers]).T
         return np.array([self.by([worker]) for worker in workers]).T
 
-    def worst(self, size: int) -> Worst | None:
+    def worst(self, size: int) -> WorstCase | None:
         """The coalition of `size` neighbours of one worker that learns most about any worker, with its mu.
 
         None if no worker has that many neighbours.
@@ -252,5 +256,5 @@ class Seen:
         found = []
         for group in sorted(groups):
             signals = self.by(group)
-            found.append(Worst(int(signals.argmax()), group, float(signals.max())))
+            found.append(WorstCase(int(signals.argmax()), group, float(signals.max())))
         return max(found, key=lambda worst: worst.epsilon, default=None)

@@ -16,21 +16,22 @@ from scipy.special import softmax
 
 from degan.models.private_classifier import CONSTANT, FEATURES, PrivateNetwork
 from degan.research.privacy.noisy_sum import Term
-from degan.research.privacy.recipe import Noised, Recipe, Release, State, unit
+from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, unit
 from degan.settings.private_defaults import ROUNDS
 
 CENTRE_SHARE, COUNT_SHARE = 0.1, 0.005
 RATE, MOMENTUM, CLIP = 3.0, 0.9, 0.2
 
 
-class ClassifierRecipe(Recipe):
+class ClassifierRecipe(PrivateRecipe):
     """Takes its shapes and backbone from `network`, which it does not modify."""
 
     def __init__(self, network: PrivateNetwork):
-        self._network, self._shape = network, (network.head.out_features, FEATURES + 1)
+        self._network = network
+        self._shape = (network.head.out_features, FEATURES + 1)
         steps = ROUNDS["classifier"] - 1
-        step = [Release("gradient", (1 - CENTRE_SHARE - COUNT_SHARE) / steps, self._shape)]
-        first = [Release("centre", CENTRE_SHARE, (FEATURES,)), Release("count", COUNT_SHARE, (1,))]
+        step = [SumSpec("gradient", (1 - CENTRE_SHARE - COUNT_SHARE) / steps, self._shape)]
+        first = [SumSpec("centre", CENTRE_SHARE, (FEATURES,)), SumSpec("count", COUNT_SHARE, (1,))]
         self.stages = [first, *[step] * steps]
 
     @property
@@ -53,7 +54,7 @@ class ClassifierRecipe(Recipe):
         errors[np.arange(len(labels)), labels] -= 1
         return [Term(self.stages[stage][0].share, errors / CLIP, rows)]
 
-    def take(self, stage: int, state: State, sums: Mapping[str, Noised]) -> State:
+    def take(self, stage: int, state: State, sums: Mapping[str, NoisedSum]) -> State:
         if stage == 0:
             count = np.maximum(sums["count"].values, max(1, sums["count"].deviation))
             centre = sums["centre"].values / count

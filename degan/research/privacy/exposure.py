@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from degan.research.privacy.view import View
+from degan.research.privacy.view import StepView
 
 # Less noise than this, relative to the others', is rounding.
 ROUNDING = 1e-10
@@ -30,7 +30,7 @@ SHOWS = 1e-5
 STEADY = 1e-7
 
 
-class Deadline:
+class TimeLimit:
     """The time until which the accountant may compute.
 
     Args:
@@ -51,11 +51,11 @@ class TooLongError(Exception):
     """The deadline has passed."""
 
 
-NEVER = Deadline()
+NEVER = TimeLimit()
 
 
 def exposure(
-    view: Callable[[int], View], workers: int, steps: int, every: int = 1, *, is_fixed: bool, deadline: Deadline
+    view: Callable[[int], StepView], workers: int, steps: int, every: int = 1, *, is_fixed: bool, deadline: TimeLimit
 ) -> np.ndarray:
     """mu of each worker's updates, float64 (workers,), for a change of the updates of norm `std`.
 

@@ -27,7 +27,7 @@ from degan.models import pretrained
 from degan.models.backbone import WIDTHS, Backbone
 from degan.models.private_generator import SIDE, Basis, Generator
 from degan.research.privacy.noisy_sum import Term
-from degan.research.privacy.recipe import Noised, Recipe, Release, State, tensors_of, unit
+from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, tensors_of, unit
 from degan.settings.schema.models import PrivateGenerator
 
 SHARES = {
@@ -48,15 +48,17 @@ BINS = 41
 LEAST_REST = 0.2
 # Each symmetry includes the next one.
 SYMMETRIES = ("dihedral", "mirror", "none")
-REFINER_RATE, REFINER_CLASSES, OF_CLASS = 1e-2, 10, 12
+REFINER_RATE = 1e-2
+REFINER_CLASSES, OF_CLASS = 10, 12
 
 
-class GeneratorRecipe(Recipe):
+class GeneratorRecipe(PrivateRecipe):
     """Takes its shapes and initial weights from `network`, which it does not modify."""
 
     def __init__(self, settings: PrivateGenerator, network: Generator):
         self._network, self._settings = network, settings
-        self._basis, self._classes = Basis(network.channels, settings.symmetry), network.classes
+        self._basis = Basis(network.channels, settings.symmetry)
+        self._classes = network.classes
         kept = SYMMETRIES[: SYMMETRIES.index(settings.symmetry) + 1]
         self._levels = [Basis(network.channels, symmetry) for symmetry in kept]
         # The norm of a white image.
@@ -75,7 +77,7 @@ class GeneratorRecipe(Recipe):
             {"spread": (BINS,), "spectra": (classes, len(self._band_sizes))},
             {"moments": (classes, size, size)},
         ]
-        self.stages = [[Release(name, SHARES[name], shape) for name, shape in stage.items()] for stage in stages]
+        self.stages = [[SumSpec(name, SHARES[name], shape) for name, shape in stage.items()] for stage in stages]
 
     @functools.cached_property
     def _pretrained(self) -> tuple[Backbone, str]:
@@ -135,7 +137,7 @@ class GeneratorRecipe(Recipe):
 
     # --- from released values alone -----------------------------------------------------------
 
-    def take(self, stage: int, state: State, sums: Mapping[str, Noised]) -> State:
+    def take(self, stage: int, state: State, sums: Mapping[str, NoisedSum]) -> State:
         basis, counts = self._basis, state["counts"]
         if stage == 0:
             counts = np.maximum(sums["counts"].values, max(1, sums["counts"].deviation))
@@ -154,7 +156,7 @@ class GeneratorRecipe(Recipe):
         roots = self._roots(sums["moments"], counts, state["energies"] / state["radius"] ** 2)
         return self._refined(state | {"roots": state["radius"] * roots})
 
-    def _quantile(self, histogram: Noised, share: float) -> np.ndarray:
+    def _quantile(self, histogram: NoisedSum, share: float) -> np.ndarray:
         cumulative = np.where(histogram.values > 2.5 * histogram.deviation, histogram.values, 1e-9).cumsum()
         return np.array([np.interp(share * cumulative[-1], cumulative, self._radii)])
 
@@ -168,7 +170,8 @@ class GeneratorRecipe(Recipe):
     def _shrunk(self, codes: np.ndarray, variances: np.ndarray) -> np.ndarray:
         """A Wiener filter for codes (n, size) with noise variances (n, 1), by frequency band and symmetric part."""
         bands, identity = self._bands, np.identity(self._basis.size)
-        weights, shrunk = 1 / variances, np.zeros_like(codes)
+        weights = 1 / variances
+        shrunk = np.zeros_like(codes)
         for projection in np.diff([level.mean(identity) for level in self._levels], axis=0, prepend=0):
             part, dimensions = codes @ projection, np.bincount(bands, np.diag(projection))
             power = np.bincount(bands, (weights * part**2).sum(axis=0)) / np.maximum(dimensions, 1)
@@ -176,7 +179,7 @@ class GeneratorRecipe(Recipe):
             shrunk += part * signal / (signal + variances)
         return shrunk
 
-    def _energies(self, noised: Noised, counts: np.ndarray) -> np.ndarray:
+    def _energies(self, noised: NoisedSum, counts: np.ndarray) -> np.ndarray:
         """The variance in each frequency band, (classes, bands), from the sums of the bands' amplitudes."""
         amplitudes, noise = noised.values / counts, (noised.deviation / counts) ** 2
         common = noised.values.sum(axis=0) / counts.sum()
@@ -187,7 +190,7 @@ class GeneratorRecipe(Recipe):
         # The mean square of a Gaussian vector's norm exceeds its squared mean by about this factor.
         return np.asarray(amplitudes**2 * (1 + 0.5 / self._band_sizes))
 
-    def _roots(self, noised: Noised, counts: np.ndarray, energies: np.ndarray) -> np.ndarray:
+    def _roots(self, noised: NoisedSum, counts: np.ndarray, energies: np.ndarray) -> np.ndarray:
         """The square roots of the class covariances: the moments give the main directions, `energies` the spectrum."""
         total = counts.sum()
         pooled = noised.values.sum(axis=0) / total
@@ -219,7 +222,8 @@ class GeneratorRecipe(Recipe):
 
     def _refined(self, state: State) -> State:
         """The generator's tensors, after its refiner has been trained."""
-        network, steps = copy.deepcopy(self._network).cpu(), self._settings.refine_steps
+        network = copy.deepcopy(self._network).cpu()
+        steps = self._settings.refine_steps
         network.load_state_dict({name: torch.tensor(state[name]) for name in tensors_of(network)})
         origin, targets = (torch.tensor(state[name]).float() for name in ("origin", "targets"))
         optimiser = torch.optim.Adam(network.refiner.parameters(), REFINER_RATE, (0.8, 0.99))

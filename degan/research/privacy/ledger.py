@@ -64,8 +64,10 @@ class Ledger:
     def __init__(
         self, digests: np.ndarray, patients: np.ndarray, division: str, worker: int, budget: float, delta: float
     ):
-        self.folder, self.budget, self._delta = folder_of_ledger(), budget, delta
-        self._digests, self._patients = digests, np.unique(patients, return_inverse=True)[1]
+        self.folder = folder_of_ledger()
+        self.budget, self._delta = budget, delta
+        self._digests = digests
+        self._patients = np.unique(patients, return_inverse=True)[1]
         self._content = np.unique(digests).astype("<u8").tobytes()
         self._account = hashlib.sha256(self._content + division.encode()).hexdigest()[:32]
         self._worker = str(worker if division else 0)
@@ -108,7 +110,8 @@ class Ledger:
 
     def _most(self, amount: float) -> tuple[float, dict[str, float]]:
         """After a charge: the largest mu^2 of a patient, and this dataset's account."""
-        totals, own = np.zeros(self._patients.max() + 1), {}
+        totals = np.zeros(self._patients.max() + 1)
+        own = {}
         for path in self.folder.glob("[0-9a-f]*.json"):
             spent = msgspec.json.decode(path.read_bytes(), type=Spent)
             if path.stem == self._account:

@@ -23,7 +23,7 @@ from degan.research.privacy.noisy_sum import Term
 State = dict[str, np.ndarray]
 
 
-class Release(NamedTuple):
+class SumSpec(NamedTuple):
     """One noisy sum: its share of the run's mu^2, and its shape."""
 
     name: str
@@ -35,21 +35,21 @@ class Release(NamedTuple):
         return math.prod(self.shape)
 
 
-class Noised(NamedTuple):
+class NoisedSum(NamedTuple):
     """A sum over all sites, and the standard deviation of the noise in each of its values."""
 
     values: np.ndarray
     deviation: float
 
 
-class Recipe(ABC):
+class PrivateRecipe(ABC):
     """The sums from which one network is computed.
 
     Attributes:
         stages: the releases of each round. All shares add up to 1.
     """
 
-    stages: Sequence[Sequence[Release]]
+    stages: Sequence[Sequence[SumSpec]]
 
     @property
     def answer_size(self) -> int:
@@ -74,15 +74,15 @@ class Recipe(ABC):
         """What a site's images contribute to the releases of a stage."""
 
     @abstractmethod
-    def take(self, stage: int, state: State, sums: Mapping[str, Noised]) -> State:
+    def take(self, stage: int, state: State, sums: Mapping[str, NoisedSum]) -> State:
         """The arrays of the state that a stage's releases update."""
 
-    def split(self, stage: int, total: np.ndarray, deviation: float) -> dict[str, Noised]:
+    def split(self, stage: int, total: np.ndarray, deviation: float) -> dict[str, NoisedSum]:
         """A stage's sums by name, from their values; `deviation` is that of a release with all of the budget."""
         found, start = {}, 0
         for release in self.stages[stage]:
             values = total[start : start + release.size].astype(np.float64).reshape(release.shape)
-            found[release.name] = Noised(values, deviation / math.sqrt(release.share))
+            found[release.name] = NoisedSum(values, deviation / math.sqrt(release.share))
             start += release.size
         return found
 

@@ -19,7 +19,7 @@ from degan.errors import SettingsError
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.ledger import Ledger
 from degan.research.privacy.noisy_sum import NoisySum, deviation_of, weights_of
-from degan.research.privacy.recipe import Recipe, State
+from degan.research.privacy.recipe import PrivateRecipe, State
 from degan.settings.schema.experiment import Experiment
 
 log = logging.getLogger(__name__)
@@ -44,7 +44,13 @@ class Site:
     """
 
     def __init__(
-        self, settings: Experiment, worker: int, recipe: Recipe, shard: Shard, found: Found, history: History | None
+        self,
+        settings: Experiment,
+        worker: int,
+        recipe: PrivateRecipe,
+        shard: Shard,
+        found: Found,
+        history: History | None,
     ):
         privacy, source = settings.privacy, shard.source
         assert privacy.epsilon is not None, "only such a run has a recipe"
@@ -53,8 +59,11 @@ class Site:
                 "data.window: these images have more than 8 bits, and with privacy.epsilon their range must not follow "
                 "from the data; declare it, such as [0, 4095]"
             )
-        self.recipe, self._shard, self._settings = recipe, shard, settings
-        self.noise_sites, self.tick_s = privacy.noise_sites(settings.workers), privacy.tick_s
+        self.recipe = recipe
+        self._shard = shard
+        self._settings = settings
+        self.noise_sites = privacy.noise_sites(settings.workers)
+        self.tick_s = privacy.tick_s
 
         # If the workers divide one dataset, a patient's weights add up to 1 over all of them.
         self._patients = np.arange(len(source)) if source.groups is None else source.groups
@@ -73,7 +82,8 @@ class Site:
 
     def lines(self) -> list[str]:
         """For the site's own log: what is protected, and what the ledger has. Raises UsageError."""
-        privacy, patients = self._settings.privacy, len(np.unique(self._patients))
+        privacy = self._settings.privacy
+        patients = len(np.unique(self._patients))
         unit = f"each of {patients:,} patients (or volumes) with {len(self._patients):,} images"
         if patients == len(self._patients):
             unit = f"each of {patients:,} images; if a patient has several, name the patients with data.group_by"
@@ -95,7 +105,9 @@ class Site:
     @functools.cached_property
     def inputs(self) -> np.ndarray:
         """The recipe's row of each image. A worker computes them before the rendezvous."""
-        shard, rows, next_line_s = self._shard, [], time.monotonic() + LINE_S
+        shard = self._shard
+        rows = []
+        next_line_s = time.monotonic() + LINE_S
         size = at_once(BATCH_SIZE, shard.source.sample_shape)
         for start in range(0, len(shard), size):
             if time.monotonic() > next_line_s:
@@ -105,12 +117,13 @@ class Site:
         return np.concatenate(rows)
 
     def release(self, stage: int, state: State) -> np.ndarray:
-        """The noised sums of a stage padded with zeros, float32 (`Recipe.answer_size`,); all zeros after the last.
+        """The noised sums of a stage padded with zeros, float32 (`answer_size`,); all zeros after the last.
 
         Raises:
             UsageError: the ledger refuses.
         """
-        answer, stages = np.zeros(self.recipe.answer_size, np.float32), self.recipe.stages
+        answer = np.zeros(self.recipe.answer_size, np.float32)
+        stages = self.recipe.stages
         if stage < len(stages):
             # No state that a leader sends may cause a warning or an error that depends on the data.
             with np.errstate(all="ignore"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from degan.research.privacy.account import Account, Worst
+from degan.research.privacy.account import Account, WorstCase
 
 # Wider tables are only in the JSON.
 COLUMNS = 16
@@ -65,6 +65,6 @@ def tables(found: Account) -> Iterator[str]:
         yield f"{worker:3}" + "".join(f"{cell:>9}" for cell in cells)
 
 
-def _worst(worst: Worst) -> str:
+def _worst(worst: WorstCase) -> str:
     attackers = " and ".join(f"worker {attacker}" for attacker in worst.attackers)
     return f"{figure(worst.epsilon)} ({attackers} about worker {worst.worker})"

@@ -25,7 +25,7 @@ from peers.vectors import noise
 LEAST = 1e-9
 
 
-class View(NamedTuple):
+class StepView(NamedTuple):
     """One step as some workers see it; float64, noise of standard deviation 1.
 
     Attributes:
@@ -60,7 +60,7 @@ class Mixing(NamedTuple):
     rho: float | None = None
     own_noise: bool = False
 
-    def view(self, attackers: Collection[int], absent: Collection[int] = ()) -> View:
+    def view(self, attackers: Collection[int], absent: Collection[int] = ()) -> StepView:
         """One step as the attackers see it together, who know their own states, updates and noise.
 
         Args:
@@ -77,9 +77,9 @@ class Mixing(NamedTuple):
         else:
             sees = _visible(weights, watched, self.rounds)
             keeps = passed = _average(weights, self.rounds, self.rho)
-        return View(sees, keeps, sees @ sees.T, passed @ passed.T, passed @ sees.T)
+        return StepView(sees, keeps, sees @ sees.T, passed @ passed.T, passed @ sees.T)
 
-    def _zip(self, attackers: Collection[int], weights: np.ndarray) -> View:
+    def _zip(self, attackers: Collection[int], weights: np.ndarray) -> StepView:
         """Zip: each receiver gets noise of its own, and the state stays without noise."""
         workers = len(weights)
         edges = [
@@ -101,7 +101,7 @@ class Mixing(NamedTuple):
             blur[np.ix_(places, places)] = seen @ seen.T
             drift += passed @ passed.T
             shared[:, places] = passed @ seen.T
-        return View(sees, weights, blur, drift, shared)
+        return StepView(sees, weights, blur, drift, shared)
 
     def noises(self, sender: int) -> np.ndarray:
         """(workers, draws): the weight of each of a sender's draws in the noise for each receiver."""

@@ -76,7 +76,8 @@ class MaskedSumOverSites(SumOverSites):
         super().__init__(context, bus, agreed, summed)
         if not np.abs(self._own).max() <= LARGEST:
             raise UsageError(f"{summed.what} are not finite, or too large for the secure sum; check or scale the data")
-        self._sites, self._seat = sites, self._seats[bus.worker]
+        self._sites = sites
+        self._seat = self._seats[bus.worker]
         self._masked_layout = layout_of(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
         # The digests of the cards with which this process has posted its term, oldest first.
         self._posted: list[str] = []

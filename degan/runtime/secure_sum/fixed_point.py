@@ -131,7 +131,8 @@ class FixedPoint:
     def encode(self, update: Update, share: float, words: np.ndarray) -> None:
         """Write a site's term, for its share of the cohort's weight."""
         wide, narrow = self.parts(words)
-        wide[-1], scratch = 1, np.empty(BLOCK)
+        wide[-1] = 1
+        scratch = np.empty(BLOCK)
         for values, out, scale in ((update.wide, wide, self._wide_scale), (update.narrow, narrow, self._narrow_scale)):
             for block in blocks(values.size):
                 scaled = np.multiply(values[block], share * scale, out=scratch[: block.stop - block.start], dtype=float)
@@ -151,7 +152,8 @@ class FixedPoint:
 
     def decode(self, name: str, total: np.ndarray, asked: Vectors, out: np.ndarray) -> np.ndarray:
         """Write the weighted mean of one vector, from the unmasked sum, into `out`; returns that."""
-        (wide, narrow), scratch = self.parts(total), np.empty(BLOCK)
+        wide, narrow = self.parts(total)
+        scratch = np.empty(BLOCK)
         for piece in self._pieces[name]:
             words, scale = (narrow, self._narrow_scale) if piece.is_narrow else (wide, self._wide_scale)
             words, mean = words[piece.words], out[piece.values]

@@ -41,10 +41,12 @@ class SecureLeader(Leader):
 
     def __init__(self, sites: Sites, encoding: FixedPoint, *parts: Any):
         super().__init__(*parts)
-        self._sites, self._encoding, self._least = sites, encoding, sites.keyring.least
+        self._sites = sites
+        self._encoding = encoding
+        self._least = sites.keyring.least
         self._cards: dict[int, Card] = {}
         # How long to wait for a live site that the round cannot do without.
-        self._patience_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
+        self._grace_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
 
     def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
         if not self._sites.are_enough():
@@ -108,7 +110,7 @@ class SecureLeader(Leader):
             aggregator.add(Received(MASKED, self._me, "", round.step, values=words))
 
         awaited = self._of(attempt, MASKED, round.step, cohort, awaited.timeout_s)
-        awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._patience_s)
+        awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._grace_s)
         answered = self._rounds.gather(awaited, aggregator.add)
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes(MASKED))
         return aggregator, answered
@@ -118,7 +120,7 @@ class SecureLeader(Leader):
         self._publish(step, attempt, is_open=True)
         if self._me in cohort:
             aggregator.add(Received(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
-        awaited = self._of(attempt, SEED, step, cohort, self._patience_s)
+        awaited = self._of(attempt, SEED, step, cohort, self._grace_s)
         seeds = self._rounds.gather(awaited, aggregator.add)
         self._rounds.messages.take(SEED, step)
         if missing := [str(worker) for worker in awaited.senders if worker not in seeds]:

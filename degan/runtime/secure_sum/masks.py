@@ -125,7 +125,7 @@ class Keyring:
         card = Card(self.seats[worker], weight, identity, key)
         self.card = msgspec.structs.replace(card, signature=identities.key.sign(card.text(self._study).encode()))
         self._secrets: dict[Card, bytes] = {}
-        self._told = ""
+        self._logged_summary = ""
 
     def verify(self, card: Card) -> None:
         """Check the card of another site, and pin its identity.
@@ -146,10 +146,10 @@ class Keyring:
         self._identities.trust(card.seat, card.identity)
         self._secrets[card] = secret
 
-    def tell_fingerprint(self) -> None:
+    def log_fingerprint(self) -> None:
         """Log the fingerprint of all identities, if it is new."""
-        if (line := summary(self._settings, self._identities.pinned)) != self._told:
-            self._told = line
+        if (line := summary(self._settings, self._identities.pinned)) != self._logged_summary:
+            self._logged_summary = line
             self._log(f"secure sum: {line}; compare it with the other sites outside of degan")
 
     def pair_masks(self, cards: Sequence[Card], facts: Any) -> list[Mask]:
@@ -167,7 +167,7 @@ class Keyring:
         others = [card for card in cards if card != self.card]
         for card in others:
             self.verify(card)
-        self.tell_fingerprint()
+        self.log_fingerprint()
         context = sha256(json.dumps(["degan mask 1", [card.text(self._study) for card in cards], facts]).encode())
         return [self._pair_mask(card, context) for card in others]
 

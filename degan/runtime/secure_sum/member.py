@@ -39,7 +39,9 @@ class SecureMember(Member):
 
     def __init__(self, keyring: Keyring, encoding: FixedPoint, *parts: Any):
         super().__init__(*parts)
-        self._keyring, self._encoding, self.masker = keyring, encoding, Masker(keyring, encoding)
+        self._keyring = keyring
+        self._encoding = encoding
+        self.masker = Masker(keyring, encoding)
         self._update: Update | None = None
         self._losses: dict[str, float] = {}
         self._declined = 0
@@ -50,9 +52,10 @@ class SecureMember(Member):
         Raises:
             UsageError: the updates of several rounds were out of range.
         """
-        step, found = self._driver.algorithm.t, self._link.rehearsal
+        step = self._driver.algorithm.t
+        rehearsal = self._link.rehearsal
         # A leader that names different rounds must not get updates with different learning rates into one sum.
-        digest = self._shared.digest_of_question(self._driver.algorithm.lr_share)
+        digest = self._shared.digest_of_request(self._driver.algorithm.lr_share)
         # The answer of a custom algorithm may depend on more than that.
         if digest == self.masker.asked and not self._link.mode.is_own:
             self._log(f"round {step}: the model is that of the round before, whose update has entered no sum yet")
@@ -61,7 +64,7 @@ class SecureMember(Member):
         self.masker.forget()
         answer, self._losses = self.answer(asked)
         try:
-            vectors = names.split(answer, found.answer, found.answer)
+            vectors = names.split(answer, rehearsal.answer, rehearsal.answer)
             self._update = self._encoding.update(
                 vectors, self._shared.asked_vectors(), self._shared.counted(), self._update
             )
@@ -100,26 +103,28 @@ class SecureMember(Member):
 
     def _answer_attempts(self, start: Received, cohort: list[int]) -> bool:
         """Answer attempts until the round is over for this worker; returns whether it has sent its seed."""
-        step, session, call = start.round, self._rounds.session, None
+        step = start.round
+        session = self._rounds.session
+        call = None
         while (call := self._next_call(start, call)) is not None:
             attempt = msgspec.convert(call.fields.get(ATTEMPT), Attempt)
             if self._keyring.card not in attempt.cards:
                 self._log(f"round {step}: this worker's update is late, and enters no sum")
                 return False
 
-            said = {"term": float(term_of(start)), ATTEMPT: attempt.tag}
+            fields = {"term": float(term_of(start)), ATTEMPT: attempt.tag}
             if call.fields.get("is_open") is True:
                 session.drain()
                 # Without this site's lease the leader has given the round up; a seed would complete a second sum.
                 if not self._link.rendezvous.lease.is_held:
                     self.masker.forget()
                     raise RefusedError("this site's lease has lapsed, so it sends no seed")
-                session.send(start.sender, SEED, step, said | {"seed": self.masker.open(attempt)})
+                session.send(start.sender, SEED, step, fields | {"seed": self.masker.open(attempt)})
                 return True
 
             words = self.masked(attempt, step, cohort)
             self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes(MASKED))
-            session.send(start.sender, MASKED, step, words, said)
+            session.send(start.sender, MASKED, step, words, fields)
             self._rounds.reuse([words])
         return False
 

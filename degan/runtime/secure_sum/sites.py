@@ -54,7 +54,7 @@ class Sites:
         for worker, incarnation in incarnations.items():
             if (worker, incarnation) not in self._cards:
                 self._read(worker, incarnation)
-        self.keyring.tell_fingerprint()
+        self.keyring.log_fingerprint()
         return {worker: card for worker, one in incarnations.items() if (card := self._cards.get((worker, one)))}
 
     def _read(self, worker: int, incarnation: str) -> None:

@@ -51,7 +51,7 @@ class SecureVectors(SharedVectors):
         super().release()
         self._learner.load({}, self._counts)
 
-    def digest_of_question(self, lr_share: float) -> bytes:
+    def digest_of_request(self, lr_share: float) -> bytes:
         """A digest of everything that a leader controls in this worker's training."""
         return sha256(json.dumps([lr_share, self._counts]).encode(), as_bytes(self.question))
 

@@ -28,7 +28,7 @@ from degan.storage.artifacts.saved import Saved
 from degan.synthetic import membership
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import Sampler
-from degan.synthetic.reals import Reals
+from degan.synthetic.reals import RealImages
 from tests.support.workers import Worker
 
 RELEASED = Path(__file__).parents[2] / "golden" / "released" / "format_2"
@@ -290,7 +290,7 @@ def test_without_the_data_the_card_claims_nothing_and_no_copy_can_be_dropped(run
 )
 def test_the_images_that_trained_the_generator_are_checked(run, tmp_path, changes, images, other_sites):
     sampler = Sampler.load(edited(run, tmp_path, **changes), 0)
-    reals = Reals.load(sampler, sampler.settings.data)
+    reals = RealImages.load(sampler, sampler.settings.data)
     assert (len(reals.training.labels), reals.other_sites) == (images, other_sites)
 
 
@@ -328,7 +328,7 @@ def test_changed_copies_are_found_and_new_images_are_not(shape, duplicates):
     originals = noise(20, 0, shape)
     # With duplicates, most held-out images are training images too.
     held_out = joined(noise(5, 1, shape), *[originals] * (duplicates > 1))
-    check = CopyCheck(Reals(joined(*[originals] * duplicates), held_out, 0, True))
+    check = CopyCheck(RealImages(joined(*[originals] * duplicates), held_out, 0, True))
 
     images = originals.samples[:2]
     changed = [images.flip(2), images.flip(3).roll((2, -1), dims=(2, 3)), 0.9 * images + 0.1]
@@ -344,14 +344,14 @@ def test_noisy_copies_are_found_in_classes_of_four_images():
         return Batch(0.8 * noise(4, 5).samples[labels] + 0.1 * noise(count, seed).samples, labels)
 
     training = cells(16, 0)
-    check = CopyCheck(Reals(training, cells(20, 1), 0, True))
+    check = CopyCheck(RealImages(training, cells(20, 1), 0, True))
     assert not check.flag(cells(16, 3)).any()
     assert check.flag(training._replace(samples=training.samples + 0.03 * noise(16, 2).samples)).all()
 
 
 def test_poor_copies_are_flagged_in_a_class_that_is_mostly_copied():
     training = noise(20, 0, (1, 16, 16))
-    check = CopyCheck(Reals(training, noise(20, 1, (1, 16, 16)), 0, True))
+    check = CopyCheck(RealImages(training, noise(20, 1, (1, 16, 16)), 0, True))
     poor = (training.samples + 1.1 * noise(20, 2, (1, 16, 16)).samples) / 2
     poor = poor[~check.flag(Batch(poor, torch.arange(1, 21)))]
 
@@ -368,6 +368,6 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
         yield (lambda latents, labels: 0.1 * noise(count, 9, (1, 4, 4)).samples), torch.empty(count, 0)
 
     sampler = Sampler(None, "", 0, (1, 4, 4), ("faint", "strong"), (0, 1), None, passes)
-    result = membership.measure(sampler, Reals(images(200, 30, 0), images(30, 200, 2), 0, True), seed=0)
+    result = membership.measure(sampler, RealImages(images(200, 30, 0), images(30, 200, 2), 0, True), seed=0)
     assert result.pairs == 60 and result.low < 0.5 < result.high and not result.is_detected
-    assert membership.measure(sampler, Reals(images(200, 0, 0), images(9, 200, 2), 0, True), seed=0) is None
+    assert membership.measure(sampler, RealImages(images(200, 0, 0), images(9, 200, 2), 0, True), seed=0) is None

@@ -89,7 +89,7 @@ def test_without_locks_or_without_proc_the_other_one_tells(tmp_path, other, monk
 
 
 def test_a_look_at_the_file_keeps_nobody_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(pid_files, "PATIENCE_S", 30.0)
+    monkeypatch.setattr(pid_files, "LOCK_TIMEOUT_S", 30.0)
     with open(tmp_path / "pid", "w") as look:
         fcntl.flock(look, fcntl.LOCK_SH)
         threading.Timer(0.1, look.close).start()

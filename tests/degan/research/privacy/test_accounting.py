@@ -14,7 +14,7 @@ import torch
 import config
 from degan.research.privacy import start
 from degan.research.privacy.accounting import account
-from degan.research.privacy.exposure import Deadline
+from degan.research.privacy.exposure import TimeLimit
 from degan.research.privacy.gaussian import delta_of, epsilon_of
 from degan.research.privacy.text import line
 from degan.settings.schema.experiment import Experiment
@@ -157,7 +157,9 @@ def test_a_run_without_noise_logs_nothing():
 
 def test_a_start_waits_for_the_guarantee_and_not_for_the_pairs(monkeypatch):
     """The clock of this test ticks once for each look."""
-    monkeypatch.setattr("degan.research.privacy.accounting.Deadline", lambda wait_s: Deadline(wait_s, count().__next__))
+    monkeypatch.setattr(
+        "degan.research.privacy.accounting.TimeLimit", lambda wait_s: TimeLimit(wait_s, count().__next__)
+    )
     lines = []
     assert start.at_start(experiment(), lines.append, wait_s=100)["worst"] is not None
     assert start.at_start(experiment(), lines.append, wait_s=3)["pairs"] is None

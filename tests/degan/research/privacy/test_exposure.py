@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.stats import norm
 
-from degan.research.privacy.accounting import Seen, together
-from degan.research.privacy.exposure import NEVER, Deadline, TooLongError
+from degan.research.privacy.accounting import AttackerExposure, together
+from degan.research.privacy.exposure import NEVER, TimeLimit, TooLongError
 from degan.research.privacy.view import Mixing
 from peers.vectors.graph import build
 from tests.support.linear_gossip import Messages
@@ -56,7 +56,7 @@ def messages_of(mixing, steps, absences=()):
 
 
 def seen(mixing, steps, every=1, absences=()):
-    return Seen(mixing, steps, every, absences, NEVER)
+    return AttackerExposure(mixing, steps, every, absences, NEVER)
 
 
 def dense(messages, attackers, worker, every=1):
@@ -147,7 +147,7 @@ def test_together_with_absences():
 def test_steps_that_are_multiplied_out_are_as_good_as_steps_that_are_followed(kind):
     mixing = mixing_of(RING, **KINDS[kind])
     ticks = count()
-    quick = Seen(mixing, 1_000, 1, [], Deadline(clock=ticks.__next__)).by([0])
+    quick = AttackerExposure(mixing, 1_000, 1, [], TimeLimit(clock=ticks.__next__)).by([0])
     followed = seen(mixing, 1_000, 1, [frozenset()] * 1_000).by([0])
     assert np.allclose(quick, followed, rtol=1e-5)
     if kind != "anticorrelated":
@@ -156,7 +156,7 @@ def test_steps_that_are_multiplied_out_are_as_good_as_steps_that_are_followed(ki
 
 def test_a_deadline_ends_the_work():
     def pairs(wait_s):
-        return Seen(mixing_of(RING, "zip"), 10, 1, [], Deadline(wait_s, count().__next__)).pairs()
+        return AttackerExposure(mixing_of(RING, "zip"), 10, 1, [], TimeLimit(wait_s, count().__next__)).pairs()
 
     # One look at the clock a step; on a ring all workers see the same.
     assert pairs(10).shape == (6, 6)

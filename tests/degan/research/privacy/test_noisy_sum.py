@@ -13,7 +13,7 @@ from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
 from degan.research.privacy.noisy_sum import NoisySum, Term, clipped_sum, secret_normal, weights_of
-from degan.research.privacy.recipe import Noised, tensors_of
+from degan.research.privacy.recipe import NoisedSum, tensors_of
 from degan.settings.private_defaults import ROUNDS
 from degan.settings.schema.models import PrivateGenerator
 from tests.support.pretrained import RANDOM, random_resnet
@@ -87,7 +87,7 @@ def test_noise_is_removed_from_symmetric_means_and_signal_is_kept_in_others():
     asymmetric, noise = 10 * random.normal(size=(10, basis.size)), random.normal(size=(10, basis.size))
     state = {"counts": np.ones((10, 1)), "radius": np.ones(1), "means": np.zeros_like(noise)}
     errors = [
-        np.linalg.norm(recipe.take(2, state, {"means": Noised(means + noise, 1.0)})["means"] - means)
+        np.linalg.norm(recipe.take(2, state, {"means": NoisedSum(means + noise, 1.0)})["means"] - means)
         for means in (basis.mean(asymmetric), asymmetric)
     ]
     assert errors[0] < 0.5 * np.linalg.norm(noise)
