@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from scipy.ndimage import gaussian_filter
 
 from degan.models.private_classifier import PrivateNetwork
 from degan.models.private_generator import Basis, Generator
@@ -94,19 +95,31 @@ def test_noise_is_removed_from_symmetric_means_and_signal_is_kept_in_others():
     assert errors[1] == pytest.approx(np.linalg.norm(noise), rel=0.03)
 
 
-def test_each_class_has_its_own_spectrum_where_noise_drowns_the_moments():
-    network, random = Generator(1, 2), np.random.default_rng(0)
-    recipe, labels = GeneratorRecipe(PrivateGenerator(refine_steps=0), network), np.arange(2000) % 2
-    is_low = Basis(1).bands < 7
-    deviations = np.where([is_low, ~is_low], 1.0, 0.3)
-    codes = deviations[labels] * random.normal(size=(2000, network.size))
-    state = recipe.start() | tensors_of(network) | {"counts": np.full((2, 1), 1000.0), "radius": np.array([20.0])}
-    for stage, deviation in ((3, 0.1), (4, 100.0)):
-        total = np.concatenate(
-            [clipped_sum(one, np.ones(2000)).ravel() for one in recipe.terms(stage, state, codes, labels)]
-        )
+def test_spectrum_place_and_colour_of_the_variance_are_found_where_noise_drowns_the_moments():
+    network, random, labels = Generator(3, 2), np.random.default_rng(0), np.arange(600) % 2
+    recipe, basis = GeneratorRecipe(PrivateGenerator(symmetry="dihedral", refine_steps=0), network), Basis(3)
+    # The first class varies in the centre; the second is smooth, and varies everywhere. Both vary in one hue.
+    is_central = np.hypot(*(np.indices((32, 32)) - 15.5)) < 7
+    fields = random.normal(size=(600, 1, 32, 32))
+    fields[labels == 0] *= np.where(is_central, 1, 0.3)
+    fields[labels == 1] = gaussian_filter(fields[labels == 1], (0, 0, 1, 1))
+    codes = (fields * np.array([1, 0.1, 0.5])[:, None, None]).reshape(600, -1) @ basis.encoder
+    state = recipe.start() | tensors_of(network) | {"counts": np.full((2, 1), 300.0), "radius": np.array([50.0])}
+    for stage, deviation in ((3, 0.01), (4, 100.0)):
+        terms = recipe.terms(stage, state, codes, labels)
+        total = np.concatenate([clipped_sum(one, np.ones(600)).ravel() for one in terms])
         state |= recipe.take(stage, state, recipe.split(stage, total, deviation))
-    np.testing.assert_allclose(np.linalg.norm(state["roots"], axis=2), deviations, rtol=0.1)
+
+    def statistics(rows):
+        """Of the rows of a covariance's root: the variance by region and by frequency, and a colour correlation."""
+        pixels = (rows @ basis.decoder).reshape(-1, 3, 32, 32)
+        energies = [(pixels[..., region] ** 2).sum() for region in (is_central, ~is_central)]
+        energies += [(rows[:, band] ** 2).sum() for band in (basis.bands < 7, (basis.bands >= 7) & (basis.bands < 14))]
+        brightness, red = (rows[:, (basis.bands >= start) & (basis.bands < start + 8)].ravel() for start in (0, 64))
+        return [*energies, np.corrcoef(brightness, red)[0, 1]]
+
+    for label, root in enumerate(state["roots"]):
+        assert statistics(root.T) == pytest.approx(statistics(codes[labels == label] / 300**0.5), rel=0.2)
 
 
 @pytest.mark.parametrize("noise_sites", [1, 3])
