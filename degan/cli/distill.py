@@ -51,7 +51,7 @@ def _distill(arguments: argparse.Namespace) -> int:
 
     run = arguments.run
     if not (run / FILE).is_file():
-        raise UsageError(f"{run} is not a run folder (it has no {FILE})")
+        raise UsageError(f"{run} is not a run folder (it has no {FILE}); name the folder of a run")
     settings = degan.settings.load(run / FILE, arguments.set, is_start=False)
     if not isinstance(settings.mode, OneShot):
         raise UsageError(f"{run} is not a one-shot run; its mode.name is {settings.mode.__struct_config__.tag}")
@@ -59,8 +59,8 @@ def _distill(arguments: argparse.Namespace) -> int:
     if arguments.worker is not None:
         workers = [worker for worker in workers if worker == arguments.worker]
     if not workers:
-        whose = "no worker" if arguments.worker is None else f"worker {arguments.worker}"
-        raise UsageError(f"{run}: {whose} has bundles here; bundles appear when the teachers finish training")
+        whose = "no worker has" if arguments.worker is None else f"worker {arguments.worker} has no"
+        raise UsageError(f"{run}: {whose} bundles here; wait until the teachers finish training")
     device = pick_device(settings.device)
     for worker in workers:
         if worker == workers[0] or settings.data.site_roots:

@@ -40,7 +40,9 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     """The data for one model, with `--part` and `--set`. Raises UsageError: it cannot be read, or does not fit."""
     if settings.data.name not in OF_SITES:
         if part == "all":
-            raise UsageError(f"--part all: is for a folder or a custom dataset, not {settings.data.name}; leave it out")
+            raise UsageError(
+                f"--part all applies only to a folder or a custom dataset, not {settings.data.name}; leave it out"
+            )
         return EvaluationData(settings)
 
     homes = worker_folders(run).values()
@@ -85,10 +87,10 @@ def check_preprocessing(settings: Experiment, saved: Saved) -> None:
     known = saved.description.preprocessing.scales
     for kind, scale in () if settings.data.window else dataset(settings.data).scales.items():
         if kind not in known or (known[kind].low, known[kind].high) != (scale.low, scale.high):
-            had = f"by {known[kind]}" if kind in known else "by no recorded range"
+            had = f"used {known[kind]}" if kind in known else "recorded no range for them"
             window = f"{known[kind].low!r},{known[kind].high!r}" if kind in known else "LOW,HIGH"
             raise UsageError(
-                f"this data would scale its {kind} by {scale}, and the training has scaled them {had}; add "
+                f"this data would scale its {kind} by {scale}, but the training {had}; add "
                 f"--set 'data.window=[{window}]'"
             )
 

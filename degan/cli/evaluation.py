@@ -70,7 +70,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
     first = Saved.load(run, next(iter(workers), None), arguments.model)
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
     if arguments.part == "valid" and settings.classifier is None:
-        raise UsageError("--part valid: is for classifiers and custom models; leave it out")
+        raise UsageError("--part valid applies only to classifiers and custom models; leave it out")
 
     setups: dict[str | None, _EvaluationSetup] = {}
     all_saved = []
@@ -105,7 +105,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
         (stored := Path(folder, FILE)).write_text(degan.settings.dump(saved.settings), encoding="utf-8")
         settings = degan.settings.load(stored, overrides, is_start=False)
     if arguments.part == "valid" or "utility" in settings.run.metrics:
-        raise UsageError(f"--part valid and the utility need the parts of the run; name its folder, not {file}")
+        raise UsageError(f"--part valid and the utility need the run's data split; name its folder, not {file}")
     if settings.data.name == "folder" and settings.data.folder is None:
         raise UsageError(f"{file} names no data; add --set data.root=DIR")
 
@@ -355,7 +355,7 @@ def _warn(line: str) -> None:
 def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments: argparse.Namespace) -> int:
 
     if arguments.part:
-        raise UsageError("--part is for classifiers and custom models, and a mixture generates; leave it out")
+        raise UsageError("--part applies only to classifiers and custom models, not to a mixture; leave it out")
     if arguments.mean:
         raise UsageError("--mean averages weights, and --mixture mixes samples; use one of them")
     if arguments.worker is not None or (run / mixture.FILE).exists():

@@ -90,7 +90,7 @@ def _check(arguments: argparse.Namespace, kind: str) -> None:
     if not 0 <= arguments.seed < 2**63:
         raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
     if arguments.model == "mixture" and arguments.worker is not None:
-        raise UsageError("--mixture takes the mixture of a cell; choose it by --cell, without --worker")
+        raise UsageError("--mixture draws from a cell, not a worker; use --cell instead of --worker")
     if arguments.cell is not None and arguments.model != "mixture":
         raise UsageError("--cell chooses a mixture; add --mixture")
     if (arguments.dataset or arguments.drop_copies) and Path(arguments.run).is_file():
@@ -98,10 +98,10 @@ def _check(arguments: argparse.Namespace, kind: str) -> None:
     if arguments.dataset and kind != "folder":
         raise UsageError(f"--dataset writes a folder, and --out {arguments.out} is a file; use --out DIR/")
     if arguments.set and not (arguments.dataset or arguments.drop_copies):
-        raise UsageError("--set says where the data of the checks is; add --dataset or --drop-copies, or leave it out")
+        raise UsageError("--set only locates the data for the checks; add --dataset or --drop-copies, or leave it out")
     for setting in arguments.set:
         if not setting.startswith("data.") or setting.startswith(("data.split", "data.download")):
-            raise UsageError(f"--set {setting.partition('=')[0]}: expected where the data is, as data.root=DIR")
+            raise UsageError(f"--set {setting.partition('=')[0]}: expected the data's location, such as data.root=DIR")
 
 
 def _kind(out: str) -> str:

@@ -73,7 +73,9 @@ def _print(arguments: argparse.Namespace) -> int:
             "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"
         )
     if arguments.coalition and found.pairs is not None and found.coalition is None:
-        raise UsageError(f"--coalition {arguments.coalition}: no worker has that many neighbours")
+        raise UsageError(
+            f"--coalition {arguments.coalition}: no worker has that many neighbours; give a smaller number"
+        )
     record = json.dumps(found.as_record())
     print(record if arguments.json else "\n".join(tables(found)))
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
@@ -86,7 +88,9 @@ def _print(arguments: argparse.Namespace) -> int:
 def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
     """The guarantee of `privacy.epsilon`, which needs no account."""
     if (arguments.delta, arguments.every, arguments.coalition) != (DELTA, 1, 0):
-        raise UsageError("--delta, --every and --coalition are for gossip; this experiment has privacy.delta")
+        raise UsageError(
+            "--delta, --every and --coalition apply only to gossip, not to privacy.epsilon; leave them out"
+        )
     privacy = settings.privacy
     lines = protection.statement(settings)
     assert privacy.epsilon is not None, "the caller has seen it"

@@ -25,12 +25,12 @@ def _report(argv: Sequence[str] | None) -> int:
     words = parser.parse_args(argv)
     if words.run.is_file():
         if words.real_images:
-            raise UsageError("--real-images: is for a run folder; the organiser of a study has no images")
+            raise UsageError("--real-images needs a run folder, because an organiser has no images; leave it out")
         from launch.output import Output
         from launch.study import report
 
         return report.write(str(words.run), words.out, Output())
     if words.out is not None:
-        raise UsageError("--out: is for the file of a study; the report of a run is written into its folder")
+        raise UsageError("--out applies only to a study file, and a run's report goes into its folder; leave it out")
     print(write_report(words.run, words.real_images))
     return 0

@@ -109,7 +109,7 @@ class SumOverSites:
             awaited = f"{self._summed.what} of worker {self._missing()}"
             waited_s = time.monotonic() - began_s
             if context.is_leaving() or self._bus.is_asked_to_stop:
-                raise StopRequestedError(f"{awaited} have not come yet")
+                raise StopRequestedError(f"{awaited} have not arrived yet")
             if waited_s > timeout_s:
                 raise AbsentError(
                     f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
@@ -121,7 +121,7 @@ class SumOverSites:
                     "submit it with bus.begin_with set to all sites, or without that site in peers.seats"
                 )
             if waited_s > line_s:
-                context.log(f"waiting for {awaited}; training begins when all sites have given theirs")
+                context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")
                 line_s += min(line_s, LAST_LINE_S)
             time.sleep(poll_s)
             poll_s = min(1.5 * poll_s, LAST_POLL_S)

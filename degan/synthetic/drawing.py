@@ -55,7 +55,9 @@ class Sampler:
         """A generator of a run; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
-            raise UsageError(f"worker {saved.worker} has trained a classifier, which generates nothing")
+            raise UsageError(
+                f"worker {saved.worker} has trained a classifier, which generates nothing; name a generator's run"
+            )
         if isinstance(saved.network, PrivateGenerator) and not saved.network.roots.any():
             raise UsageError(
                 f"the private generator of worker {saved.worker} is incomplete after step {saved.step}, and would draw "
@@ -114,7 +116,7 @@ class Sampler:
         """
         where = f"--class {shown(word)}"
         if not self.classes:
-            raise UsageError(f"{where}: the generator has no classes, because the run is not conditional")
+            raise UsageError(f"{where}: the generator has no classes, because the run is not conditional; leave it out")
 
         indices = range(len(self.classes))
         named = self._named(word)

@@ -32,7 +32,9 @@ def cache_folder(name: str) -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CacheError(f"cannot make the cache folder {folder} ({error.strerror}); set DEGAN_CACHE to one") from None
+        raise CacheError(
+            f"cannot create the cache folder {folder} ({error.strerror}); set DEGAN_CACHE to a writable folder"
+        ) from None
     return folder
 
 
@@ -55,7 +57,7 @@ def locked(path: Path, timeout_s: float, waiting_for: str) -> Iterator[None]:
     except OSError as error:
         raise CacheError(f"cannot write the lock file {path} ({error.strerror}); choose a writable folder") from None
     if file is None:
-        raise CacheError(f"another process holds {path} ({waiting_for}) for more than {timeout_s:g} s; end it")
+        raise CacheError(f"another process holds {path} ({waiting_for}) for more than {timeout_s:g} s; wait or stop it")
     with file:
         yield
 

@@ -19,7 +19,7 @@ def expand(path: str | Path, where: str) -> Path:
     try:
         return Path(path).expanduser()
     except RuntimeError:
-        raise UsageError(f"{where}: no home folder is known for {path}; set HOME, or write the whole path") from None
+        raise UsageError(f"{where}: no home folder is known for {path}; set HOME, or give an absolute path") from None
 
 
 def run_folder(given: str | None, name: str) -> Path:

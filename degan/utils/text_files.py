@@ -56,7 +56,7 @@ def decoded(content: bytes, where: str) -> str:
     mark, encoding = next(((mark, name) for mark, name in _MARKS if content.startswith(mark)), (b"", ""))
     encoding = encoding or _without_mark(content)
     if encoding == "utf-8" and b"\0" in content:
-        raise UsageError(f"{where}: this is not text; if it is one in UTF-16, save the file as UTF-8")
+        raise UsageError(f"{where}: this is not text; if it is UTF-16, save the file as UTF-8")
     try:
         text = content[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:

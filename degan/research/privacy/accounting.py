@@ -104,7 +104,7 @@ def account(
         pairs = np.minimum(found.change * seen.pairs(), found.together)
         worst = seen.worst(coalition) if coalition else None
     except TooLongError:
-        return replace(found, why="that takes long to compute; `python -m degan.privacy` does")
+        return replace(found, why="that takes long to compute; run `python -m degan.privacy`")
     if worst is not None:
         worst = worst._replace(epsilon=float(epsilon_of(found.change * worst.epsilon, delta)))
     return replace(found, pairs=pairs, distances=_distances(mixing.weights), coalition=worst)
@@ -116,7 +116,7 @@ def _gaps(settings: Experiment) -> tuple[str, ...]:
     found = {
         "mode.noise.clip is 0, so an update may have any length": not noise.clip,
         "mode.noise.seed is set, so the noise can be computed": noise.seed is not None,
-        f"what the noises of zip hide is known for gossip alone, and not for {settings.mode.algorithm}": (
+        f"the guarantee of zip noise is known for gossip alone, and not for {settings.mode.algorithm}": (
             kind_of(noise) == "zip" and not is_gossip(settings)
         ),
     }
@@ -130,7 +130,7 @@ def _unknown(settings: Experiment, graph: Graph) -> str:
     if graph.is_dynamic:
         return "the graph changes, and any worker may read any other"
     if mode.slack != 0:
-        return "with slack, which states a worker uses depends on the time"
+        return "with slack, the states that a worker uses depend on timing"
     return "" if mode.codec == "raw" else f"the codec {mode.codec} changes what is sent"
 
 

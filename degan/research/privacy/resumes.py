@@ -24,7 +24,7 @@ def at_resume(
         return record
     log(
         f"the run resumes from step {step}; if it had gone further, it sends these steps twice, and epsilon counts "
-        "them once; python -m degan.privacy RUN --set run.steps=N has the true one, where N is all steps that were sent"
+        "them once; python -m degan.privacy RUN --set run.steps=N gives the true epsilon, where N counts all steps sent"
     )
     found = with_resumes(record, earlier)
     return found | {RESUMES: [*found.get(RESUMES, []), step]}

@@ -32,7 +32,7 @@ def at_start(
     try:
         found = account(settings, wait_s=wait_s, releases=releases)
     except TooLongError:
-        log("what the noise guarantees takes long to compute; `python -m degan.privacy` does")
+        log("the noise's guarantee takes long to compute; run `python -m degan.privacy` for it")
         return None
     assert found is not None, "there is noise"
     log(line(found))

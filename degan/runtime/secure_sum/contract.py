@@ -75,11 +75,11 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
         UsageError: names the method or the network.
     """
     assert isinstance(algorithm, OnRounds), "the settings have refused all other modes"
-    name, but = type(algorithm).__name__, "cannot coexist with privacy.secure_sum, because"
+    name, but = type(algorithm).__name__, "cannot be used with privacy.secure_sum, because"
     if type(algorithm).choose is not OnRounds.choose:
-        raise UsageError(f"{name}.choose {but} the sums of two cohorts show single sites; remove the method")
+        raise UsageError(f"{name}.choose {but} the sums of two cohorts reveal single sites; remove the method")
     if algorithm.swapped:
-        raise UsageError(f"{name}.swapped {but} a site's network would leave as it is; remove it")
+        raise UsageError(f"{name}.swapped {but} a site's network would be sent unmasked; remove it")
     if posts_moments:
         raise UsageError(
             f"{name}.merge takes steps of the optimiser, which {but} a leader passes its optimiser's state on; keep "

@@ -137,7 +137,7 @@ class Keyring:
         if card in self._secrets:
             return
         if card.seat not in self.seats:
-            raise RefusedError("a card is of an unknown seat")
+            raise RefusedError("a card names a seat that is not in this study")
         try:
             Ed25519PublicKey.from_public_bytes(card.identity).verify(card.signature, card.text(self._study).encode())
             secret = self._key.exchange(X25519PublicKey.from_public_bytes(card.key))
@@ -225,7 +225,7 @@ class Masker:
     def open(self, attempt: Attempt) -> bytes:
         """The seed of the own mask, for the newest attempt only; the update is then used up. Raises RefusedError."""
         if self._sealed is None or self._sealed[0] != attempt:
-            raise RefusedError("that is not the attempt which this site has answered last")
+            raise RefusedError("only the attempt that this site has answered last can be opened")
         seed = self._sealed[1]
         self.forget()
         return seed

@@ -58,7 +58,7 @@ class SecureMember(Member):
         digest = self._shared.digest_of_request(self._driver.algorithm.lr_share)
         # The answer of a custom algorithm may depend on more than that.
         if digest == self.masker.asked and not self._link.mode.is_own:
-            self._log(f"round {step}: the model is that of the round before, whose update has entered no sum yet")
+            self._log(f"round {step}: the model is unchanged, so this site reuses its update, which is in no sum yet")
             return self._losses
 
         self.masker.forget()
@@ -109,7 +109,7 @@ class SecureMember(Member):
         while (call := self._next_call(start, call)) is not None:
             attempt = msgspec.convert(call.fields.get(ATTEMPT), Attempt)
             if self._keyring.card not in attempt.cards:
-                self._log(f"round {step}: this worker's update is late, and enters no sum")
+                self._log(f"round {step}: this worker's update is late, and is left out of the sum")
                 return False
 
             fields = {"term": float(term_of(start)), ATTEMPT: attempt.tag}

@@ -173,7 +173,7 @@ def test_export_and_compare(run, call, tmp_path, ending):
 
 def test_export_refuses_in_one_line(run, call, tmp_path):
     code, _, error = call(export, run, "--out", tmp_path / "g.h5")
-    assert code == 2 and "expected a file that ends with .onnx, .pt, .safetensors" in error
+    assert code == 2 and "--out" in error and ".onnx, .pt, .safetensors" in error
 
 
 def test_evaluate_as_json(run, call, quick_classifier):
@@ -345,7 +345,7 @@ def test_a_classifier_is_measured_with_the_metrics_of_its_run(classified, call):
 
 def test_a_classifier_generates_nothing(classified, call, tmp_path):
     code, _, err = call(generate, classified, "--out", tmp_path / "x.png")
-    assert code == 2 and err == "degan.generate: worker 0 has trained a classifier, which generates nothing\n"
+    assert code == 2 and "worker 0" in err and "classifier" in err and err.count("\n") == 1
 
 
 def test_a_shell_completes_commands_options_and_experiments(tmp_path):

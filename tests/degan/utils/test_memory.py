@@ -39,6 +39,6 @@ def test_the_lowest_limit_counts(system):
 
 def test_a_data_set_that_would_not_fit_is_refused_before_it_is_made(system):
     pixels = np.broadcast_to(np.zeros((1, 1, 28, 28), np.uint8), (60_000, 1, 28, 28))
-    line = "60,000 images of 1024 x 1024 need 62.9 GB of memory, and this host has 8.2; set a smaller image_size"
+    line = r"60,000 images of 1024 x 1024 .*62\.9 GB.*8\.2.*image_size"
     with pytest.raises(UsageError, match=line):
         resize(pixels, 1024)

@@ -33,9 +33,9 @@ def test_the_home_folder(monkeypatch, tmp_path):
 
 
 def test_an_unknown_home_folder_is_one_line(homeless):
-    with pytest.raises(UsageError, match="^--out: no home folder is known for ~/x; set HOME, or write the whole path$"):
+    with pytest.raises(UsageError, match="^--out: .*~/x.*HOME"):
         expand("~/x", "--out")
-    with pytest.raises(UsageError, match="no home folder is known for ~nosuchuser/x"):
+    with pytest.raises(UsageError, match="~nosuchuser/x"):
         expand("~nosuchuser/x", "--out")
     assert expand("/x", "--out") == Path("/x"), "no home folder is needed"
 
@@ -45,7 +45,7 @@ def test_every_path_of_the_settings_and_the_launcher_is_expanded_so(homeless, tm
         ("security.folder", lambda: read_secrets("~/w{worker}", 3)),
         ("--out", lambda: plan.make("smoke", "~/run")),
     ):
-        with pytest.raises(UsageError, match=f"^{name}: no home folder is known"):
+        with pytest.raises(UsageError, match=f"^{name}: .*HOME"):
             use()
     assert plan.make("smoke", str(tmp_path / "run"), bus="fake").out == tmp_path / "run"
     assert os.environ.get("HOME") is None and config.load("smoke").name == "smoke"

@@ -51,9 +51,9 @@ def test_files_that_are_missing_too_large_or_none(tmp_path):
     (tmp_path / "text").write_bytes(b"12345")
     assert text_files.read(tmp_path / "text", "here", 5) == "12345"
     for path, most, message in (
-        (tmp_path / "text", 4, "here: larger than 4 bytes"),
-        (tmp_path / "none", -1, "here: there is no such file"),
-        (tmp_path, -1, "here: this is not a file"),
+        (tmp_path / "text", 4, "^here: .*4 bytes"),
+        (tmp_path / "none", -1, "^here: .*no such file"),
+        (tmp_path, -1, "^here: .*not a file"),
     ):
         with pytest.raises(UsageError, match=message):
             text_files.read(path, "here", most)

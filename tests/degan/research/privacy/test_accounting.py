@@ -165,8 +165,8 @@ def test_a_start_waits_for_the_guarantee_and_not_for_the_pairs(monkeypatch):
     assert start.at_start(experiment(), lines.append, wait_s=3)["pairs"] is None
     own = experiment(GAUSSIAN | {"kind": "zip", "own_noise": True})
     assert start.at_start(own, lines.append, wait_s=3) is None
-    found = [re.findall(r"worst single worker|that takes long|guarantees takes long", line) for line in lines]
-    assert found == [["worst single worker"], ["that takes long"], ["guarantees takes long"]]
+    found = [re.findall(r"worst single worker|that takes long|guarantee takes long", line) for line in lines]
+    assert found == [["worst single worker"], ["that takes long"], ["guarantee takes long"]]
 
 
 def test_a_dry_run_logs_the_account(tmp_path, capsys):

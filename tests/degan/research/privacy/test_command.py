@@ -74,7 +74,7 @@ def test_a_question_leaves_the_record_of_the_run(tmp_path, words, capsys):
         (["--delta", "nan"], "--delta nan: expected"),
         (["--every", "0"], "--every 0: expected 1 or more"),
         (["--coalition", "-1"], "--coalition -1: expected 0 or more"),
-        (["--coalition", "3"], "--coalition 3: no worker has that many neighbours"),
+        (["--coalition", "3"], "--coalition 3"),
         (["--every", "2"], "set optimiser.algorithm: sgd"),
         (["--set", "mode.noise={kind: none}"], "no noise"),
         (["--set", "mode.name=local"], "no noise"),
@@ -103,7 +103,7 @@ def test_another_algorithm_is_rehearsed_and_its_run_knows_the_result(file, tmp_p
     text = capsys.readouterr().out
     assert "9 steps of 2 exchanges with 2 vectors; epsilon" in text and "not for Twice" in text
     assert main([str(file), *words, "--every", "3", "--set", "optimiser.algorithm=sgd"]) == 2
-    assert "Twice may carry each sample into all later steps" in capsys.readouterr().err
+    assert "--every: Twice" in capsys.readouterr().err
     run = tmp_path / "run"
     run.mkdir()
     settings = config.load(file, ["mode.name=twice"], code=str(tmp_path / "my.py"))

@@ -63,7 +63,7 @@ def test_a_crash_within_a_charge_never_lowers_it(monkeypatch):
     def crash(*arguments):
         raise OSError("No space left")
 
-    with monkeypatch.context() as patch, pytest.raises(UsageError, match="nothing is released"):
+    with monkeypatch.context() as patch, pytest.raises(UsageError, match="DEGAN_LEDGER"):
         patch.setattr(os, "fsync", crash)
         ledger_of([1]).charge(WHOLE / 4)
     assert ledger_of([1]).epsilon(WHOLE / 2) == pytest.approx(3)
