@@ -88,7 +88,7 @@ class Projected(Settings, frozen=True, tag_field="name", tag="projected"):
 
 
 class PrivateGenerator(Settings, frozen=True, tag_field="name", tag="private"):
-    """A generator from nine noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
+    """A generator from noisy sums, for `privacy.epsilon`; see [an epsilon for each patient](epsilon.md)."""
 
     image_size: Literal[32] = 32
     """Height and width in pixels. Other images are cropped and resized."""
