@@ -36,7 +36,7 @@ from PIL import Image
 
 import degan.settings
 from degan.errors import UsageError
-from tests.support import secured
+from tests.support import pretrained, secured
 from tests.support.wheels import ROOT, clean
 
 OUTSIDE = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md", "deploy/README.md")
@@ -175,6 +175,11 @@ def check_ports_are_free(markdown: str) -> None:
 def test_the_blocks_of_a_page_work_as_pasted(page, installed, tmp_path):
     reader, skipped = Reader(installed, tmp_path), []
     check_ports_are_free(read(page))
+    if page == "README.md":
+        # Random weights stand in for those that its blocks download.
+        pretrained.random_resnet(tmp_path / "cache", below="layer5")
+        (weights,) = (tmp_path / "cache" / "weights").iterdir()
+        weights.rename(weights.with_name("timm--resnet18.a1_in1k.safetensors"))
     for block in blocks_of(read(page)):
         if "degan relay" in block.text and not block.is_elsewhere and not secured.tls_server():
             skipped.append(block.line)

@@ -47,6 +47,7 @@ def shorten_runs(module):
 
 AFTER_IMPORT = {
     "degan.settings.loading": shorten_runs,
+    "degan.models.pretrained": lambda module: module.DIGESTS.clear(),
     "degan.metrics.utility": lambda module: setattr(module, "STEPS", 10),
     "degan.metrics.classifier": lambda module: setattr(module, "_EPOCHS", (1, 1)),
 }
