@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 import numpy as np
 
-from degan import user_code
 from degan.data import history, overlap
 from degan.data.base import Content, Source, sha256_of
 from degan.data.custom.division import can_have_copies
@@ -51,7 +50,12 @@ class Pool:
         elif data.name in OF_SITES and (contents := _digests(source, range(len(source)))) is not None:
             entries = [Entry(content, content, 0, False) for content in contents]
             record = History(digests=("",), classes=source.classes, channels=0, scales={}, entries=entries)
-        return cls(whole, source, record, data.name == "own" and _is_random(source))
+        probes = np.linspace(0, len(source) - 1, _PROBES).astype(int).tolist()
+        return cls(whole, source, record, data.name == "own" and bool(_differs_between_reads(source, probes)))
+
+    def has_rare_randomness(self) -> bool:
+        """As `is_random`, but reads every sample twice; also true if the samples are too large for that."""
+        return _differs_between_reads(self.source, list(range(len(self.source)))) is not False
 
     @property
     def contents(self) -> list[str]:
@@ -116,8 +120,8 @@ def _digests(source: Source, indices: Sequence[int]) -> list[str] | None:
     return contents_of((source.items([index])[0] for index in indices), len(indices))
 
 
-def _is_random(source: Source) -> bool:
-    probes = np.linspace(0, len(source) - 1, _PROBES).astype(int).tolist()
-    with user_code.same_numbers():
-        digests = _digests(source, probes * 2)
-    return digests is not None and digests[:_PROBES] != digests[_PROBES:]
+def _differs_between_reads(source: Source, indices: list[int]) -> bool | None:
+    """None where the items cannot be hashed."""
+    # One pass, because each pass starts from the same random state.
+    digests = _digests(source, indices * 2)
+    return None if digests is None else digests[: len(indices)] != digests[len(indices) :]

@@ -35,19 +35,17 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
     assert isinstance(data, RunData)
     pool = Pool.of_all_parts(read, data)
     runs = lineage.of_initial_weights(data)
-    if not data.is_outside:
-        if not any(_is_recognised(pool, one, data) for one in runs.histories):
-            runs = lineage.Lineage([*runs.histories, *lineage.of_listed_runs(data).histories])
+    if not data.is_outside and not any(_is_recognised(pool, one, data) for one in runs.histories):
+        runs = lineage.Lineage([*runs.histories, *lineage.of_listed_runs(data).histories])
         _check_recognised(pool, runs, data)
 
     before = history.of_run(data)
     seen = runs.used.union(before.inherited if before else (), *_of_other_workers(Path(data.history)))
     is_seen = pool.is_among(seen)
-    if pool.is_random and (is_seen.any() or not data.is_outside and seen):
+    if pool.is_random and data.is_outside and is_seen.any():
         raise DataError(
-            "your dataset changes its samples at random, so degan cannot recognise those that the model was trained "
-            "on; remove the augmentation for this evaluation, or give the site's test samples alone and list it in "
-            "run.test_sites"
+            "run.test_sites: the model was trained on some of this site's samples, and degan cannot recognise all of "
+            "them, because your dataset changes them at random; give this site only samples that are new to the model"
         )
     patients = pool.patients()
     is_test = ~np.isin(patients, patients[is_seen])
@@ -80,7 +78,9 @@ def _is_recognised(pool: Pool, earlier: History, data: Data) -> bool:
     entries = [entry for entry in earlier.entries if not entry.is_test] or earlier.entries
     present = {*pool.contents, *pool.record.pixels.values()}
     found = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
-    return found > 0 and (data.name != "own" or found >= _LEAST_RECOGNISED * len(entries))
+    if data.name != "own" or found == len(entries):
+        return found > 0
+    return found >= _LEAST_RECOGNISED * len(entries) and not pool.has_rare_randomness()
 
 
 def _check_recognised(pool: Pool, runs: lineage.Lineage, data: Data) -> None:
@@ -97,5 +97,5 @@ def _check_recognised(pool: Pool, runs: lineage.Lineage, data: Data) -> None:
     if not any(_is_recognised(pool, one, data) for one in runs.histories):
         raise DataError(
             "init_from: this site's data does not contain the samples that the model's run has recorded, so degan "
-            f"cannot tell which are new; use the data and the preprocessing of that run, or, {_DECLARE}"
+            f"cannot tell which are new; use that run's data and preprocessing, without augmentation, or, {_DECLARE}"
         )
