@@ -42,9 +42,14 @@ class Lineage(NamedTuple):
 
 
 def of_initial_weights(data: Data) -> Lineage:
-    """The runs that produced `init_from`; none where they are not found. Raises UsageError: a record is damaged."""
+    """The histories of `runs_of_initial_weights`. Raises UsageError: a record is damaged."""
+    return _of_runs(runs_of_initial_weights(data))
+
+
+def runs_of_initial_weights(data: Data) -> list[Path]:
+    """The folders of the runs that produced `init_from`, descendants first; none where they are not found."""
     if not isinstance(data, RunData) or not data.ancestor:
-        return Lineage([])
+        return []
     listed = _listed(data)
     beside = _run_folders(history.run_of(Path(data.history).absolute()).parent.glob("*")) if data.history else []
 
@@ -63,7 +68,7 @@ def of_initial_weights(data: Data) -> Lineage:
             if run not in runs:
                 runs.append(run)
                 pending += _initial_weights(run)
-    return _of_runs(runs)
+    return runs
 
 
 def of_listed_runs(data: Data) -> Lineage:

@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 
 import degan.settings
 from degan import user_code
+from degan.data import lineage
 from degan.data.base import Source
 from degan.data.dataset_summary import Found
 from degan.data.names import few
@@ -54,6 +55,8 @@ def load(learner: Learner, settings: Experiment, source: Source, found: Found) -
         _check_settings(settings, manifest.get("agreed", {}), tuple(values.get("sample_shape", ())), source)
         if manifest.get("agreed", {}).get("keep_local") and "data" not in values:
             raise _incomplete(file)
+    elif trained := _settings_of_its_run(settings):
+        _check_settings(settings, trained, source.sample_shape, source)
     else:
         user_code.warn(
             f"init_from: {file.name} does not record its image size and preprocessing, so they are not checked; a file "
@@ -76,6 +79,16 @@ def load(learner: Learner, settings: Experiment, source: Source, found: Found) -
             "and the --code of the model's run"
         ) from None
     return file
+
+
+def _settings_of_its_run(settings: Experiment) -> dict[str, Any]:
+    """The agreed settings of the run that trained the model, if this site has its folder; else empty."""
+    for run in lineage.runs_of_initial_weights(settings.data):
+        for file in run.glob(f"w[0-9]*/checkpoints/[0-9]*/{MANIFEST}"):
+            agreed: dict[str, Any] = read_object(file).get("agreed", {})
+            if agreed and not agreed.get("run.evaluate_only"):
+                return agreed
+    return {}
 
 
 def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[int, ...], source: Source) -> None:

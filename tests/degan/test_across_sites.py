@@ -201,6 +201,13 @@ def test_a_model_that_does_not_fit_exactly_is_refused(study, tmp_path):
             train(tmp_path / "run", ["5:20"], **{"init_from": str(study), "run": only, **blocks})
 
 
+def test_a_bare_file_is_checked_against_the_settings_of_its_run(study, tmp_path):
+    file = shutil.copy(weights_in(study / "w0/checkpoints"), tmp_path)
+    with pytest.raises((RunError, UsageError), match=r"data\.window"):
+        data = {"window": [-5, 5], "earlier_runs": [str(study)]}
+        train(tmp_path / "run", ["1:80"], data=data, init_from=file, run={"evaluate_only": True})
+
+
 def test_a_grid_over_folds_gives_the_accuracy_of_the_pooled_predictions(tmp_path):
     runs, right = [], 0
     for fold in range(2):
