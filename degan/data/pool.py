@@ -39,7 +39,9 @@ class Pool:
     @classmethod
     def of_all_parts(cls, read: Reader, data: Data) -> Pool:
         """Pool the training, validation and test parts of a site's data. Raises UsageError as `read` does."""
-        return cls.of_training_part(read(RunData(**msgspec.structs.asdict(data) | {"external": True})), data)
+        values = msgspec.structs.asdict(data)
+        values.update(external=True)
+        return cls.of_training_part(read(RunData(**values)), data)
 
     @classmethod
     def of_training_part(cls, whole: DataSet, data: Data) -> Pool:

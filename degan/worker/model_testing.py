@@ -12,7 +12,7 @@ import msgspec
 from degan.data.unseen import SEEN
 from degan.errors import UsageError
 from degan.metrics import intervals
-from degan.metrics.task_evaluator import TaskEvaluator
+from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.runtime import connect, final_model
 from degan.runtime.lone_board import LoneBoard
 from degan.storage.artifacts import learner_state, own_models
@@ -35,8 +35,8 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
     assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
     cases = evaluator.test
 
-    def estimates(network: Callable[..., object]) -> dict[str, Estimate]:
-        found = {}
+    def estimates(network: Model) -> dict[str, Estimate]:
+        found: dict[str, Estimate] = {}
         for name, statistic in evaluator.rows(network, cases, for_interval=True).statistics.items():
             # Resampling is slow, and the matrix shows only the metric that ranks.
             with evaluator.isolated(network):

@@ -146,7 +146,7 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
         sites.append(data := read(of_site))
         warnings = [] if of_site.data.is_test_only else held_out.check(settings, data.found)
         log.show("\n".join([*data.found.lines(), *warnings]))
-        if of_site.data.is_outside and not settings.run.evaluate_only and data.found.classes != sites[0].found.classes:
+        if worker >= settings.workers and data.found.classes != sites[0].found.classes:
             raise DataError(
                 f"run.test_sites: worker {worker} has other classes than worker 0; declare those of all sites in "
                 "data.classes"
