@@ -7,25 +7,42 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
+from degan.settings import Experiment
 from degan.storage.runs import lock
 from launch.status import remote
 from launch.status.mirror import Mirror
+from launch.study import experiments, organiser, study_folder
 
 LOOK_S = 2.0
 
 
+class _LiveFolder:
+    """A mirrored run, whose folder is locked while a worker is connected, so that it is shown as running."""
+
+    def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str]) -> None:
+        self.settings = settings
+        self._mirror = Mirror(folder, settings, digests)
+        self.holding = contextlib.ExitStack()
+
+    def note(self, look: Mapping[str, Any]) -> None:
+        if all(one["state"] in remote.AWAY for one in look["workers"]):
+            self.holding.close()
+        elif not lock.is_held(self._mirror.folder):
+            self.holding.enter_context(lock.held(self._mirror.folder, lambda warning: None))
+        self._mirror.note(look)
+
+
 class Follower:
-    """Follows one run until `close`.
+    """Follows the run of a file, and each submitted experiment of a study, until `close`.
 
     Args:
         file: the experiment, whose `peers` name the nodes.
-        home: gets a folder with the run's name.
+        home: gets a folder for each run, with its name.
 
     Raises:
         UsageError: the file names no nodes, or they cannot be queried.
@@ -33,41 +50,69 @@ class Follower:
 
     def __init__(self, file: str, home: Path) -> None:
         self._file = file
-        settings = remote.settings_of(file)
-        self.folder = home / settings.name
+        self._settings = remote.settings_of(file)
+        self.folder = home / self._settings.name
         self._lock = threading.Lock()
-        self._is_closed = False
-        # Locks the folder while a worker is connected, so that the run is shown as running.
-        self._holding = contextlib.ExitStack()
+        self._closed = threading.Event()
+        # By experiment number; None is the file's own run.
+        self._folders: dict[int | None, _LiveFolder] = {}
+        # The states of an experiment's sites when it was last mirrored after its end.
+        self._settled: dict[int, object] = {}
         (first,) = remote.looks(file)
-        self._mirror = Mirror(self.folder, settings)
         self.note(first)
         threading.Thread(target=self._follow, daemon=True).start()
 
     def close(self) -> None:
-        """Stop writing, so that the folder can be removed."""
+        """Stop writing, so that the folders can be removed."""
         with self._lock:
-            self._is_closed = True
-            self._holding.close()
+            self._closed.set()
+            for one in self._folders.values():
+                one.holding.close()
 
     def _follow(self) -> None:
-        while not self._is_closed:
+        while not self._closed.is_set():
             with contextlib.suppress(UsageError):
-                for found in remote.looks(self._file, LOOK_S):
-                    if self._is_closed:
+                for look in remote.looks(self._file, LOOK_S):
+                    if self._closed.is_set():
                         return
-                    self.note(found)
-            time.sleep(LOOK_S)
+                    self.note(look)
+                    self.note_experiments()
+            self._closed.wait(LOOK_S)
 
-    def note(self, found: Mapping[str, Any]) -> None:
-        """Record what is new in a snapshot."""
+    def note(self, look: Mapping[str, Any]) -> None:
+        """Record what is new in a snapshot of the file's own run."""
+        # In a study with a queue, that run exists only if sites have used `degan join`.
+        if None in self._folders or experiments.has_records(look) or not organiser.submissions(self._file):
+            self._note(None, self._settings, look)
+
+    def note_experiments(self) -> None:
+        """Mirror the experiments that have begun and may have changed, the newest first. Raises UsageError."""
+        if not organiser.submissions(self._file):
+            return
+        for progress in reversed(experiments.trainings(self._file)):
+            number = progress.submission.number
+            if experiments.has_begun(progress) and self._settled.get(number) != progress.sites:
+                known = self._folders.get(number)
+                settings = known.settings if known else organiser.settings_of(self._file, number)
+                look = experiments.snapshot(self._file, progress, settings)
+                self._note(number, settings, look)
+                is_idle = all(one["state"] in remote.AWAY for one in look["workers"])
+                self._settled[number] = progress.sites if progress.is_over and is_idle else None
+
+    def _note(self, number: int | None, settings: Experiment, look: Mapping[str, Any]) -> None:
         with self._lock:
-            if not self._is_closed:
-                self._note(found)
+            if self._closed.is_set():
+                return
+            if number not in self._folders:
+                folder = self.folder.with_name(settings.name)
+                self._folders[number] = _LiveFolder(folder, settings, self._digests(number))
+                if number is not None:
+                    experiments.recall(settings, folder)
+            self._folders[number].note(look)
 
-    def _note(self, found: Mapping[str, Any]) -> None:
-        if all(one["state"] in remote.AWAY for one in found["workers"]):
-            self._holding.close()
-        elif not lock.is_held(self.folder):
-            self._holding.enter_context(lock.held(self.folder, lambda warning: None))
-        self._mirror.note(found)
+    def _digests(self, number: int | None) -> dict[str, str]:
+        if number is not None:
+            return experiments.digests_of(self._file, number)
+        if study_folder.as_leader(self._file) is None:
+            return {}
+        return study_folder.digests(study_folder.inputs_of(study_folder.folder_of(self._file, None), self._file))

@@ -221,8 +221,9 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
     roots = [root for root in roots if not os.path.isfile(root)]
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
-        followers = [stack.enter_context(closing(Follower(file, Path(home)))) for file in nodes]
-        return _serve(Shelf([*map(Path, roots), *(one.folder for one in followers)]), bind, port, log)
+        for file in nodes:
+            stack.enter_context(closing(Follower(file, Path(home))))
+        return _serve(Shelf([*map(Path, roots), *[Path(home)] * bool(nodes)]), bind, port, log)
 
 
 def _serve(shelf: Shelf, bind: str, port: int, log: Log) -> int:

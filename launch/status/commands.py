@@ -10,7 +10,7 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -44,18 +44,19 @@ class Snapshot(NamedTuple):
     is_over: bool
 
 
-def show(target: str, as_json: bool, is_watched: bool, log: Log) -> int:
+def show(target: str, as_json: bool, is_watched: bool, log: Log, numbers: Sequence[int] = ()) -> int:
     """Print how far each worker is; returns the exit code.
 
     Args:
         target: a run folder, or an experiment file that names nodes.
         is_watched: refresh until the run is over.
+        numbers: the submitted experiments of a study to show; by default all.
 
     Raises:
         UsageError: the target is neither, its nodes cannot be queried, or the relay of a study does not answer.
     """
     with _screen(is_watched and not as_json, log) as display:
-        for look in _snapshots(target, is_watched):
+        for look in _snapshots(target, is_watched, numbers):
             display(json.dumps(look.plain, indent=None if is_watched else 2) if as_json else look.text)
             if look.is_over:
                 break
@@ -72,8 +73,11 @@ def _screen(is_live: bool, log: Log) -> Iterator[Callable[[str], None]]:
         yield lambda text: live.update(Text(text, no_wrap=True), refresh=True)
 
 
-def _snapshots(target: str, is_watched: bool) -> Iterator[Snapshot]:
+def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
     folder = Path(target)
+    if numbers or folder.is_file() and _has_queue(target):
+        yield from _snapshots_of_queue(target, is_watched, numbers)
+        return
     if folder.is_dir():
         check_is_one(folder)
         reader = RunReader(folder)
@@ -97,6 +101,26 @@ def _snapshots(target: str, is_watched: bool) -> Iterator[Snapshot]:
             yield Snapshot(remote_table.as_text(found, settings, WIDTH), found, is_over)
             if not is_watched and remote.is_dark(found) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {found['workers'][0]['why']}")
+
+
+def _has_queue(file: str) -> bool:
+    from launch.study import organiser
+
+    return bool(organiser.submissions(file))
+
+
+def _snapshots_of_queue(file: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
+    from launch.status import queue
+
+    while True:
+        text, plain, is_over = queue.status(file, numbers, WIDTH)
+        # Without the relay the states are the last known ones, so a watch continues.
+        yield Snapshot(text, plain, is_over and not plain["why"])
+        if not is_watched and plain["why"]:
+            raise UsageError(plain["why"])
+        if not is_watched:
+            return
+        time.sleep(WATCH_S)
 
 
 @contextlib.contextmanager

@@ -70,7 +70,7 @@ class Mirror:
             msgspec.structs.replace(known[site.name], worker=site.worker) if is_recalled else site
             for site, is_recalled in zip(found, recalled, strict=True)
         ]
-        found = sites.compared(found, self._settings)
+        found = remote.with_service_states(sites.compared(found, self._settings), look)
         for site in itertools.compress(found, recalled):
             for name, line in site.report.metrics.items() if site.report else ():
                 self._note_metric(site.worker, name, line | {"worker": site.worker})

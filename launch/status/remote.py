@@ -44,6 +44,8 @@ _Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not connected.
 AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
+# The states of a site's service that explain why it has no result, with their words in a report.
+OF_SERVICE = {"waiting": "awaiting approval", **{one: one for one in ("declined", "failed", "missed", "expired")}}
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
@@ -51,13 +53,18 @@ def settings_of(file: str) -> degan.settings.Experiment:
     return study_folder.as_leader(file) or degan.settings.load(file)
 
 
-def looks(file: str, every_s: float | None = None) -> Iterator[dict[str, Any]]:
+def looks(
+    file: str, every_s: float | None = None, settings: degan.settings.Experiment | None = None
+) -> Iterator[dict[str, Any]]:
     """Poll the nodes of an experiment file: once, or every `every_s` seconds.
+
+    Args:
+        settings: a submitted experiment of the file's study; by default the file's own.
 
     Raises:
         UsageError: the file names no nodes, or they cannot be queried.
     """
-    settings = settings_of(file)
+    settings = settings or settings_of(file)
     with contextlib.closing(_visitor_of(settings, file)) as visitor:
         while True:
             with in_degans_words(is_leader=settings.security.study is not None):
@@ -169,6 +176,17 @@ def sites_of(look: Mapping[str, Any]) -> list[Site]:
             _detail(one["by_class"], ByClass),
         )
         for one in look["workers"]
+    ]
+
+
+def with_service_states(found: Sequence[Site], look: Mapping[str, Any]) -> list[Site]:
+    """The sites, where one that has left no result has the state that its service gives for that."""
+    answers = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
+    return [
+        msgspec.structs.replace(site, state=OF_SERVICE[answer])
+        if site.state in ("missing", "gone") and (answer := answers.get(site.name, "")) in OF_SERVICE
+        else site
+        for site in found
     ]
 
 

@@ -25,7 +25,10 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
         records.workers[number].add(one["stats"])
         for line in one["metrics"].values():
             records.add_metric(line)
-    rows = [Row(records.workers[number], look["steps"], records, one["state"]) for number, one in workers.items()]
+    states = {number: one["state"] for number, one in workers.items()}
+    if settings.security.study is not None:
+        states = {site.worker: site.state for site in remote.with_service_states(remote.sites_of(look), look)}
+    rows = [Row(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)
     whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
@@ -34,7 +37,8 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
         lines.append("in a study the organiser needs FILE.study beside the file, and a site names its run folder")
     has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
     if settings.security.study is not None and has_results:
-        lines += ["", study_table.of(Study(remote.sites_of(look)), records, settings).markdown().rstrip()]
+        study = Study(remote.with_service_states(remote.sites_of(look), look))
+        lines += ["", study_table.of(study, records, settings).markdown().rstrip()]
     return "\n".join(lines)
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
 from degan.reports import study_table
 from degan.reports.run_page import write_report
+from degan.reports.study.comparison import StudyComparison, number_ranges
 from degan.settings import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
@@ -22,11 +24,18 @@ from degan.utils.paths import run_folder
 from launch import processes
 from launch.status import remote
 from launch.status.mirror import Mirror
-from launch.study import earlier, invitation, study_folder
+from launch.study import earlier, experiments, invitation, organiser, study_folder
+from launch.study.kinds import TRAIN
+from launch.study.organiser import Progress
+from launch.study.study_code import Code
 
 
-def write(file: str, out: str | None, log: Log) -> int:
-    """Write or update the folder from what the sites have left at the relay; returns the exit code.
+def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
+    """Write or update the folders from what the sites have left at the relay; returns the exit code.
+
+    Args:
+        out: the folder of the one experiment; for several, the folder that gets theirs.
+        numbers: the submitted experiments to report; by default all.
 
     Raises:
         UsageError: the study's folder is not beside the file, the relay does not answer, `out` holds something else,
@@ -38,16 +47,96 @@ def write(file: str, out: str | None, log: Log) -> int:
         raise UsageError(
             f"{file}: expected a run folder, or the file of a study with its folder {study.name} beside it"
         )
-    folder = run_folder(out, f"{settings.name}-study")
+    if len(numbers) == 1:
+        return _write_one(file, numbers[0], out, log)
+    if numbers or any(one.kind == TRAIN for one in organiser.submissions(file)):
+        return _write_many(file, settings, numbers, out, log)
+    return _write_joined(file, settings, run_folder(out, f"{settings.name}-study"), log)
+
+
+def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
+    """The experiment of the study's file, which sites train with `degan join`."""
+    _check_folder(folder, settings)
+    (look,) = remote.looks(file)
+    inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
+    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder)
+    return update(folder, settings, study_folder.digests(inputs), _answered(look), fetch, log)
+
+
+def _write_one(file: str, number: int, out: str | None, log: Log) -> int:
+    (progress,) = experiments.selected(file, [number])
+    code = _write_submitted(file, progress, run_folder(out, f"{progress.submission.name}-study"), log)
+    if code:
+        organiser.request_model(file, number)
+        log.show("the sites are asked to offer the model again when they are idle; repeat this command then")
+    return code
+
+
+def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: str | None, log: Log) -> int:
+    """A folder for each experiment that has begun, and one with their comparison."""
+    parent = run_folder(None, settings.name).parent if out is None else run_folder(out, settings.name)
+    if (parent / SETTINGS).exists():
+        raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")
+    found = experiments.selected(file, list(numbers))
+    code = 0
+    if not numbers and experiments.has_records(next(remote.looks(file))):
+        log.show("the experiment that sites have trained with degan join:")
+        try:
+            code = _write_joined(file, settings, parent / f"{settings.name}-study", log)
+        except UsageError as error:
+            log.error(f"error: {error}")
+            code = console.FIX
+
+    begun = [one for one in found if experiments.has_begun(one)]
+    reported = []
+    lacking = []
+    for progress in begun:
+        number = progress.submission.number
+        folder = parent / f"{progress.submission.name}-study"
+        # Each attempt starts a process, and the relay keeps only the newest models.
+        may_fetch = progress in begun[-KEPT_MODELS:]
+        try:
+            if _write_submitted(file, progress, folder, log, is_brief=True, may_fetch=may_fetch):
+                lacking.append(number)
+        except UsageError as error:
+            log.error(f"error: experiment {number}: {error}")
+            code = console.FIX
+        else:
+            reported.append(experiments.submitted(progress, folder))
+
+    if reported:
+        comparison = StudyComparison(settings.name, reported)
+        page = comparison.write(parent / f"{settings.name}-experiments")
+        log.show(f"\n{comparison.markdown()}\n\ncomparison: {page}, with its tables beside it")
+    if waiting := [one.submission.number for one in found if one not in begun]:
+        log.show(f"not begun at any site: {number_ranges(waiting)}; python -m launch status {file} says why")
+    if lacking:
+        log.show(f"no final model here of {number_ranges(lacking)}; add --experiment N to ask the sites for one")
+    return code
+
+
+def _write_submitted(
+    file: str, progress: Progress, folder: Path, log: Log, is_brief: bool = False, may_fetch: bool = True
+) -> int:
+    number = progress.submission.number
+    settings = organiser.settings_of(file, number)
+    inputs = organiser.inputs_of(file, number)
+    _check_folder(folder, settings)
+    look = _answered(experiments.snapshot(file, progress, settings))
+    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder) if may_fetch else lambda: None
+    return update(folder, settings, study_folder.digests(inputs), look, fetch, log, is_brief)
+
+
+def _check_folder(folder: Path, settings: Experiment) -> None:
     is_ours = (folder / sites.FILE).exists() and invitation.study_of(folder / SETTINGS) == settings.security.study
-    if not is_ours and folder.exists() and any(folder.iterdir()):
+    if not is_ours and folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(f"{folder} holds something other than the report of this study; choose another --out")
 
-    (look,) = remote.looks(file)
+
+def _answered(look: dict[str, Any]) -> dict[str, Any]:
     if remote.is_dark(look):
         raise UsageError(f"the relay does not answer: {look['workers'][0]['why']}")
-    digests = study_folder.digests(study_folder.inputs_of(study, file))
-    return update(folder, settings, digests, look, lambda: _fetch_model(file, settings, folder), log)
+    return look
 
 
 def update(
@@ -57,6 +146,7 @@ def update(
     look: Mapping[str, Any],
     fetch_model: Callable[[], object],
     log: Log,
+    is_brief: bool = False,
 ) -> int:
     """Bring the folder up to date with a snapshot of the relay; returns the exit code.
 
@@ -65,6 +155,7 @@ def update(
     Args:
         digests: see `degan.storage.runs.sites.Study`.
         fetch_model: runs `degan.worker.fetch_result.fetch`, and prints the cause if that fails.
+        is_brief: print only the page's path and warnings.
     """
     if earlier.holds_another_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
@@ -98,8 +189,11 @@ def update(
     page = write_report(folder)
     run = read_run(folder)
     assert run.study is not None, "the mirror has written it"
-    log.show(study_table.of(run.study, run, settings).markdown())
-    log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
+    if is_brief:
+        log.show(f"report: {page}")
+    else:
+        log.show(study_table.of(run.study, run, settings).markdown())
+        log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(
             f"the sites' final models differ, and none has a majority ({votes}); ask a site with a wrong model to "
@@ -107,6 +201,9 @@ def update(
         )
     if provenance.has_one_model(settings) and len(votes.seats) > 1:
         log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")
+    code = console.FIX if is_finished and has_model and not model.exists() else 0
+    if is_brief or settings.run.evaluate_only:
+        return code
     if model.exists():
         log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
         if best is not None and best.exists():
@@ -116,7 +213,7 @@ def update(
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")
     elif not is_finished:
         log.show("no site has finished yet; afterwards this command fetches the final model too")
-    return console.FIX if is_finished and has_model and not model.exists() else 0
+    return code
 
 
 def _weights_of(model: Path) -> str:
@@ -134,12 +231,11 @@ def _why_no_model(settings: Experiment) -> str:
     return "in this mode the sites leave none at the relay"
 
 
-def _fetch_model(file: str, settings: Experiment, folder: Path) -> None:
+def _fetch_model(file: str, settings: Experiment, code: Code | None, folder: Path) -> None:
     """Fetch the model in a subprocess, which prints the cause if it fails."""
-    study = study_folder.folder_of(file, None)
     with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
         worker = study_folder.lend_seat(file, settings, Path(secrets))
         words = [str(folder), str(worker), "--set", f"security.folder={secrets}"]
-        if (code := study_folder.inputs_of(study, file).code) is not None:
+        if code is not None:
             words += ["--code", code.unpack(folder, "code")]
         processes.start([sys.executable, "-m", "degan.worker.fetch_result", *words], None, None).wait()

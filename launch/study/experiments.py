@@ -1,0 +1,107 @@
+"""Snapshots of a study's submitted experiments, for `status`, `report`, `compare` and the dashboard."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from degan.errors import UsageError
+from degan.reports.study.comparison import StudyComparison, Submitted
+from degan.reports.study.results import Results
+from degan.settings import Experiment
+from degan.storage.runs import sites
+from degan.storage.runs.folder import SETTINGS, read_run
+from degan.utils.paths import run_folder
+from launch.status import remote
+from launch.status.mirror import Mirror
+from launch.study import invitation, organiser, study_folder
+from launch.study.kinds import TRAIN
+from launch.study.organiser import Progress
+
+
+def trainings(file: str) -> list[Progress]:
+    """The submitted experiments that have a report; `degan stats` has its own page.
+
+    Raises:
+        UsageError: the relay does not answer.
+    """
+    overview = organiser.overview(file)
+    if overview.why:
+        raise UsageError(overview.why)
+    return [one for one in overview.experiments if one.submission.kind == TRAIN]
+
+
+def has_begun(progress: Progress) -> bool:
+    """Whether a site may have left a record. A site that is offline is listed as accepted, even during training."""
+    has_run = any(site.state in ("running", "finished", "failed", "stopped") for site in progress.sites.values())
+    return has_run or any(site.state == "accepted" and site.reason for site in progress.sites.values())
+
+
+def snapshot(file: str, progress: Progress, settings: Experiment) -> dict[str, Any]:
+    """As of `launch.status.remote`, with the key `service` for each site: the `state` and `reason` that it gives."""
+    (look,) = remote.looks(file, settings=settings)
+    for one in look["workers"]:
+        site = progress.sites[one["site"]]
+        one["service"] = {"state": site.state, "reason": site.reason}
+    return look
+
+
+def has_records(look: Mapping[str, Any]) -> bool:
+    return any(one["state"] not in ("missing", "no answer") for one in look["workers"])
+
+
+def digests_of(file: str, number: int) -> dict[str, str]:
+    return study_folder.digests(organiser.inputs_of(file, number))
+
+
+def submitted(progress: Progress, folder: Path) -> Submitted:
+    """An experiment as its folder has it."""
+    results = Results.of(read_run(folder, has_pictures=False))
+    if results is None:
+        raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
+    return Submitted(progress.submission.number, progress.state, results)
+
+
+def comparison(file: str, numbers: list[int]) -> StudyComparison:
+    """The current results of these experiments, or of all, without writing into the organiser's folders.
+
+    Raises:
+        UsageError: there is no such experiment, or the relay does not answer.
+    """
+    if not organiser.submissions(file):
+        raise UsageError(
+            f"{file}: expected run folders, or the file of a study with submitted experiments; see degan submit"
+        )
+    found = selected(file, numbers)
+    experiments = []
+    with tempfile.TemporaryDirectory(prefix="degan-") as home:
+        for progress in found:
+            number = progress.submission.number
+            settings = organiser.settings_of(file, number)
+            folder = Path(home) / settings.name
+            mirror = Mirror(folder, settings, digests_of(file, number))
+            recall(settings, folder)
+            mirror.note(snapshot(file, progress, settings))
+            experiments.append(submitted(progress, folder))
+    return StudyComparison(remote.settings_of(file).name, experiments)
+
+
+def selected(file: str, numbers: list[int]) -> list[Progress]:
+    """These of `trainings`, or all. Raises UsageError: one does not exist or is not a training, or there is none."""
+    for number in numbers:
+        if (kind := organiser.submission(file, number).kind) != TRAIN:
+            raise UsageError(f"--experiment {number}: expected a training, but it is of degan {kind}; choose another")
+    found = [one for one in trainings(file) if not numbers or one.submission.number in numbers]
+    if not found:
+        raise UsageError(f"{file}: no training has been submitted yet; see degan submit")
+    return found
+
+
+def recall(settings: Experiment, folder: Path) -> None:
+    """Start a temporary folder from the reports in the organiser's own, which the relay may have lost."""
+    stored = run_folder(None, f"{settings.name}-study")
+    if (stored / sites.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:
+        shutil.copyfile(stored / sites.FILE, folder / sites.FILE)
