@@ -27,6 +27,7 @@ from launch.status.mirror import Mirror
 from launch.study import earlier, experiments, invitation, organiser, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.organiser import Progress
+from launch.study.service.run_keys import KEPT_MODELS
 from launch.study.study_code import Code
 
 
