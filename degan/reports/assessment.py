@@ -63,6 +63,9 @@ def assessment_of(run: Run) -> Assessment:
     """The most severe symptom of a run, or else the trend of its principal metric."""
     for symptom in symptoms.of_run(run, run.experiment):
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
+    if run.study is not None:
+        # The organiser polls the sites at different steps, so there is no curve of the worst one.
+        return Assessment("", "plain")
     name = facts.principal(run) or ""
     points = facts.curve(run, name)
     return of_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)

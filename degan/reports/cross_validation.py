@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -84,7 +85,7 @@ def _of_final_model(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
     }
 
 
-def table(result: CrossValidation, unit: str = "step") -> StudyTable:
+def table(result: CrossValidation, unit: str = "step", test_sites: Sequence[str] = ()) -> StudyTable:
     """A row for each site, and a column for each metric."""
     rows: dict[str, dict[str, TableCell]] = {}
     for one in result.rows:
@@ -92,7 +93,7 @@ def table(result: CrossValidation, unit: str = "step") -> StudyTable:
         row = rows.setdefault(
             one.site,
             {
-                "site": TableCell(one.site, {"site": one.site}),
+                "site": TableCell(one.site + " (outside test)" * (one.site in test_sites), {"site": one.site}),
                 "folds": TableCell(folds_done, {"folds": len(one.values)}),
                 "test samples": TableCell(text.count(one.cases), {"test_samples": one.cases}),
             },
@@ -114,8 +115,13 @@ def table(result: CrossValidation, unit: str = "step") -> StudyTable:
 
 def formatted(one: Combined) -> str:
     """`81.2% ± 1.4`, with an asterisk if folds are missing or overlap."""
-    mean, deviation = (value_text(one.metric, one.mean), one.deviation)
-    spread = "" if deviation is None else f" ± {value_text(one.metric, deviation).strip('+%')}"
+    mean = value_text(one.metric, one.mean)
+    spread = "" if one.deviation is None else f" ± {value_text(one.metric, one.deviation).strip('+%')}"
+    if one.deviation is not None and metrics.kind_of(_stem(one.metric)).unit != "share" and 1e-3 <= abs(one.mean) < 1e3:
+        # Both with the decimals of three significant digits of the mean.
+        decimals = 2 - math.floor(math.log10(abs(one.mean)))
+        mean = f"{one.mean:{'+' * one.metric.endswith(GAIN)}.{decimals}f}"
+        spread = f" ± {one.deviation:.{decimals}f}"
     return mean + spread + "*" * (not one.is_complete)
 
 

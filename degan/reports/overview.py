@@ -13,7 +13,7 @@ from degan.reports.labels import Labels
 from degan.reports.page import render
 from degan.reports.text import dotted, finite, many, octets, or_dash, short, word
 from degan.settings.schema.data import POINTS
-from degan.storage.runs import facts, images
+from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.state import State
 
@@ -24,6 +24,11 @@ def row_of(name: str, run: Run, now: State) -> Markup:
     points = facts.curve(run, metric)
     last = points[-1].value if points else None
     best = chosen.value if (chosen := facts.best(run, metric)) else None
+    if run.study is not None:
+        # The organiser polls the sites at different steps.
+        span = facts.span(run, metric)
+        last = best = (span[-1] if metrics.is_lower_better(metric) else span[0]) if span else None
+        points = []
     data = run.experiment.data.name if run.experiment else ""
     picture = images.newest_samples(run.folder)
     sent = facts.total(run, "sent_bytes")

@@ -53,8 +53,12 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
 def as_plain(progress: Progress) -> dict[str, Any]:
     one = progress.submission
     return {
-        **{"number": one.number, "name": one.name, "kind": one.kind, "settings": [*one.overrides, *one.point]},
-        **{"state": progress.state, "detail": progress.detail},
+        "number": one.number,
+        "name": one.name,
+        "kind": one.kind,
+        "settings": [*one.overrides, *one.point],
+        "state": progress.state,
+        "detail": progress.detail,
         "sites": {seat: {"state": site.state, "reason": site.reason} for seat, site in progress.sites.items()},
     }
 
@@ -90,7 +94,7 @@ def _reasons(shown: Sequence[Progress]) -> Iterator[str]:
         reasons = [f"{one.state}: {one.detail}"] * bool(one.detail)
         for seat, site in one.sites.items():
             if site.reason and site.reason != "offline":
-                reasons.append(f"{seat} {WORDS.get(site.state, site.state)}: {site.reason}")
+                reasons.append(f"{seat} {site.state}: {site.reason}")
         for reason in reasons:
             numbers.setdefault(printable(reason), []).append(one.submission.number)
     for reason, found in numbers.items():

@@ -45,7 +45,11 @@ _Detail = TypeVar("_Detail", History, ByClass)
 # The states of a worker that is not connected.
 AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
 # The states of a site's service that explain why it has no result, with their words in a report.
-OF_SERVICE = {"waiting": "awaiting approval", **{one: one for one in ("declined", "failed", "missed", "expired")}}
+OF_SERVICE = {
+    "waiting": "awaiting approval",
+    "running": "starting",
+    **{one: one for one in ("declined", "failed", "missed", "expired")},
+}
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
@@ -184,7 +188,8 @@ def with_service_states(found: Sequence[Site], look: Mapping[str, Any]) -> list[
     answers = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
     return [
         msgspec.structs.replace(site, state=OF_SERVICE[answer])
-        if site.state in ("missing", "gone") and (answer := answers.get(site.name, "")) in OF_SERVICE
+        if (answer := answers.get(site.name, "")) in OF_SERVICE
+        and (site.state == "missing" or site.state == "gone" and answer != "running")
         else site
         for site in found
     ]

@@ -89,15 +89,15 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
             code = console.FIX
 
     begun = [one for one in found if experiments.has_begun(one)]
+    # Each attempt to fetch a model starts a process, and the relay keeps only the newest models.
+    evicted = [one for one in begun if one.state == "finished"][:-KEPT_MODELS]
     reported = []
     lacking = []
     for progress in begun:
         number = progress.submission.number
         folder = parent / f"{progress.submission.name}-study"
-        # Each attempt starts a process, and the relay keeps only the newest models.
-        may_fetch = progress in begun[-KEPT_MODELS:]
         try:
-            if _write_submitted(file, progress, folder, log, is_brief=True, may_fetch=may_fetch):
+            if _write_submitted(file, progress, folder, log, is_brief=True, may_fetch=progress not in evicted):
                 lacking.append(number)
         except UsageError as error:
             log.error(f"error: experiment {number}: {error}")

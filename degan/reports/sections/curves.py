@@ -37,6 +37,8 @@ BESIDE_SAMPLES = 340
 
 def quality(run: Run) -> list[Block]:
     """The principal metric with its last and best value; a loss if no metric was measured."""
+    if run.study is not None:
+        return []
     name = facts.principal(run)
     drawn = None if name is None else _of_metric(run, name, BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
     if name is None or drawn is None:
@@ -69,11 +71,16 @@ def training(run: Run) -> list[Block]:
     """The losses, the values that the algorithm logs, and the metrics that are not on the first screen."""
     principal = facts.principal(run) or ""
     on_first_screen = principal, metrics.kind_of(principal).beside
-    others = [_of_metric(run, name) for name in facts.measured(run) if name not in on_first_screen]
+    names = [name for name in facts.measured(run) if name not in on_first_screen]
+    if run.study is not None:
+        # The sites' own curves are complete, and have their own section.
+        names = [] if any(site.history for site in run.study.sites) else facts.measured(run)
+    others = [_of_metric(run, name) for name in names]
     figures = [*_of_steps(run), *filter(None, others)]
     if not figures:
         return []
-    return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), Grid(figures)]
+    note = None if run.study is None else "Only the values that this machine has polled from the relay."
+    return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), note, Grid(figures)]
 
 
 def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:

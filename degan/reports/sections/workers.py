@@ -35,7 +35,8 @@ def section(run: Run) -> list[Block]:
     if not run.workers:
         return [heading, "No worker has written anything yet."]
     principal = facts.principal(run)
-    names = sorted(facts.measured(run), key=lambda name: name != principal)
+    # The organiser has polled only some evaluations, so their first and best values would be wrong.
+    names = sorted(facts.measured(run), key=lambda name: name != principal) if run.study is None else []
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
     columns = [(title, show) for title, show in _columns(run, names) if any(show(each) != DASH for each in present)]
 
@@ -124,6 +125,8 @@ def _notes(run: Run, names: list[str]) -> Iterator[str]:
         yield from filter(None, (kind.note, kind.caution))
     if any(facts.floor(run, name) is not None for name in names):
         yield "A floor is the value that real samples score."
+    if not names:
+        return
     yield from (f"{note[:1].upper()}{note[1:]}." for note in filter(None, [facts.best_note(run)]))
     yield from (f"{note}." for note in facts.basis_notes(run))
     if searched := facts.searched(run):

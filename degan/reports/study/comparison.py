@@ -195,7 +195,7 @@ class StudyComparison:
     def fold_tables(self) -> dict[str, StudyTable]:
         """The table of each cross-validation, by the numbers of its experiments."""
         return {
-            one.numbers: cross_validation.table(one.folds, one.first.settings.unit)
+            one.numbers: cross_validation.table(one.folds, one.first.settings.unit, one.first.test_sites)
             for one in self.outcomes
             if one.folds is not None
         }

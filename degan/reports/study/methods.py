@@ -160,7 +160,7 @@ def _evaluation(results: Results) -> Iterator[str]:
     elif verdicts or results.run.measures:
         yield "Each site evaluated on its own test data."
     if settings.data.folds:
-        yield f"The test data was fold {settings.data.fold} (counted from 0) of {settings.data.folds}."
+        yield f"Training sites tested on fold {settings.data.fold} (counted from 0) of {settings.data.folds}."
     if any(test.owner not in ("", site) for site, own in results.tests.items() for test in own):
         yield "Models that sites had trained alone were also tested at other sites."
     if best := vote(results.study.sites, BEST).step:
