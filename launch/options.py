@@ -219,7 +219,20 @@ def grid5000(parser: ArgumentParser) -> None:
 def status(parser: ArgumentParser) -> None:
     stop(parser)
     parser.add_argument("--watch", dest="is_watched", action="store_true", help="refresh until the run ends")
+    experiments(parser)
     parser.add_argument("--json", dest="as_json", action="store_true", help="print everything as JSON")
+
+
+def experiments(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--experiment",
+        dest="numbers",
+        metavar="N",
+        type=int,
+        action="append",
+        default=[],
+        help="only this submitted experiment of a study; repeatable",
+    )
 
 
 def stop(parser: ArgumentParser) -> None:
@@ -249,7 +262,8 @@ def collect(parser: ArgumentParser) -> None:
 
 
 def compare(parser: ArgumentParser) -> None:
-    parser.add_argument("runs", metavar="RUN", nargs="+", help="a run folder, finished or not")
+    parser.add_argument("runs", metavar="RUN", nargs="+", help="a run folder, finished or not; or one study file")
+    experiments(parser)
     parser.add_argument("--out", metavar="FILE", help="the HTML file; default: compare.html")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown (a page only with --out)")
     parser.add_argument(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from degan.errors import UsageError
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_page import compare_page
 from degan.reports.compare_tables import as_json, as_markdown
@@ -25,13 +26,37 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _compare(argv: Sequence[str] | None) -> int:
     parser = console.Parser(prog="degan compare", description="Compare runs.")
-    parser.add_argument("runs", metavar="RUN", type=Path, nargs="+", help="a run folder, finished or not")
+    parser.add_argument(
+        "runs", metavar="RUN", type=Path, nargs="+", help="a run folder, finished or not; or one study file"
+    )
+    only = "only this submitted experiment of a study; repeatable"
+    parser.add_argument("--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=only)
     parser.add_argument("--out", metavar="FILE", type=Path, help=f"the page; default: {DEFAULT_OUT}")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown (a page only with --out)")
     parser.add_argument("--json", action="store_true", help="print everything as JSON (a page only with --out)")
     arguments = parser.parse_args(argv)
+    if len(arguments.runs) == 1 and arguments.runs[0].is_file():
+        print(
+            *_of_study(arguments.runs[0], arguments.numbers, arguments.out, arguments.markdown, arguments.json),
+            sep="\n\n",
+        )
+        return 0
+    if arguments.numbers:
+        raise UsageError("--experiment: expected the file of a study, but got run folders; leave it out")
     print(*compare(arguments.runs, arguments.out, arguments.markdown, arguments.json), sep="\n\n")
     return 0
+
+
+def _of_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, as_data: bool) -> list[str]:
+    """As `compare`, for the submitted experiments of a study."""
+    from launch.study import experiments
+
+    comparison = experiments.comparison(str(file), numbers)
+    texts = [comparison.markdown()] if markdown else []
+    texts += [comparison.json()] if as_data else []
+    if out is not None or not texts:
+        write_page(out or DEFAULT_OUT, comparison.page("degan compare"))
+    return texts or [comparison.markdown(), str(out or DEFAULT_OUT)]
 
 
 def compare(runs: Sequence[Path], out: Path | None, markdown: bool = False, as_data: bool = False) -> list[str]:
