@@ -10,5 +10,8 @@ COPY launch /opt/degan/launch
 COPY peers /opt/degan/peers
 RUN pip install --no-cache-dir '/opt/degan[medical]'
 ENV PYTHONUNBUFFERED=1 HOME=/tmp USER=site
+# The privacy ledger and the pretrained weights must outlive the container.
+ENV DEGAN_LEDGER=/site/ledger DEGAN_CACHE=/site/cache
 WORKDIR /site
-ENTRYPOINT ["degan", "join"]
+# The arguments are those of `degan join`, unless they begin with another command of a site.
+ENTRYPOINT ["sh", "-c", "case $1 in serve|approve|fetch|record|join) ;; *) set -- join \"$@\" ;; esac; exec degan \"$@\"", "sh"]

@@ -56,8 +56,9 @@ class Setting(NamedTuple):
 def settings_in(block: msgspec.Struct, prefix: str = "") -> Iterator[Setting]:
     """All settings of an experiment, or of one of its blocks."""
     built_in = next(kind for kind in type(block).__mro__ if not getattr(kind, "is_own", False))
-    for field in msgspec.structs.fields(block):
-        key, value = prefix + field.name, getattr(block, field.name)
+    for field in _fields(type(block)):
+        key = prefix + field.name
+        value = getattr(block, field.name)
         if isinstance(value, msgspec.Struct):
             yield from settings_in(value, f"{key}.")
             continue
@@ -87,6 +88,11 @@ def pretrained_weights(experiment: Experiment) -> set[str]:
     """The settings' values that make a worker load pretrained weights."""
     named = {one.value for one in settings_in(experiment) if one.key in PRETRAINED}
     return named | ({"fd_dinov2"} & set(experiment.run.metrics))
+
+
+@functools.lru_cache(maxsize=64)
+def _fields(struct: Any) -> tuple[msgspec.structs.FieldInfo, ...]:
+    return msgspec.structs.fields(struct)
 
 
 @functools.lru_cache(maxsize=1024)

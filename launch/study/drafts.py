@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 import degan.settings
 from degan.errors import UsageError
@@ -90,14 +91,15 @@ def drafts_of(
 
 def _with_defaults(experiment: Experiment) -> Experiment:
     """The defaults of a queue: a majority suffices, sites wait for each other, and they have time to read data."""
-    bus = msgspec.to_builtins(experiment.bus)
-    if experiment.bus.on_isolation == "stop":
-        bus["on_isolation"] = "wait"
-    if experiment.bus.begin_with is None and not experiment.has_epsilon:
-        bus["begin_with"] = experiment.workers // 2 + 1
+    bus = experiment.bus
+    if bus.on_isolation == "stop":
+        bus = replace(bus, on_isolation="wait")
+    if bus.begin_with is None and not experiment.has_epsilon:
+        least = experiment.privacy.least_sites(experiment.workers) if experiment.privacy.has_secure_sum else 1
+        bus = replace(bus, begin_with=max(least, experiment.workers // 2 + 1))
     default_s = next(one.default for one in allowed.settings_in(experiment) if one.key == "connect_timeout_s")
     timeout_s = START_S if experiment.connect_timeout_s == default_s else experiment.connect_timeout_s
-    return degan.settings.changed(experiment, bus=bus, connect_timeout_s=timeout_s)
+    return replace(experiment, bus=bus, connect_timeout_s=timeout_s)
 
 
 def _check(experiment: Experiment, study: Experiment, of_study: dict[str, Any]) -> None:
@@ -167,7 +169,7 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     Without the latter, an algorithm in the experiment's code would replace the mode. Raises UsageError.
     """
     try:
-        plain = degan.settings.parse(submission.settings)
+        plain = invitation.parsed(submission.settings)
         mode, has_names = plain["mode"]["name"], all("#" in url for url in plain["peers"])
     except (KeyError, TypeError):
         raise UsageError("the settings have no mode.name or no peers") from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import binascii
 import contextlib
+import functools
 import hashlib
 import json
 import re
@@ -16,6 +17,7 @@ import textwrap
 import time
 import zlib
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -69,7 +71,7 @@ class Invitation(msgspec.Struct, frozen=True):
     def collects_verdicts(self) -> bool:
         """Whether the study's file has `run.share_verdict`."""
         try:
-            return parse(self.settings)["run"]["share_verdict"] is True
+            return parsed(self.settings)["run"]["share_verdict"] is True
         except (UsageError, KeyError, TypeError):
             return False
 
@@ -78,7 +80,7 @@ class Invitation(msgspec.Struct, frozen=True):
         """The value of `security.inputs`."""
         batch_size = None
         with contextlib.suppress(UsageError, KeyError, TypeError):
-            batch_size = parse(self.settings)["data"]["batch_size"]
+            batch_size = parsed(self.settings)["data"]["batch_size"]
         return inputs_digest(self.code, self.weights_sha256, batch_size)
 
     def text(self) -> str:
@@ -90,6 +92,12 @@ class Invitation(msgspec.Struct, frozen=True):
         digests = [f"Code: {self.code.described()}"] if self.code else []
         digests += [f"Initial weights: sha256 {self.weights_sha256}"] if self.weights_sha256 else []
         return "\n".join([title, *digests, "", BEGIN, *textwrap.wrap(said, 76), END, ""])
+
+
+@functools.lru_cache(maxsize=16)
+def parsed(settings: str) -> Any:
+    """Settings as plain values, which the caller must not change. Raises UsageError."""
+    return parse(settings)
 
 
 def inputs_digest(code: Code | None, weights: str, batch_size: int | None) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,7 +17,7 @@ from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
-from launch.study import relay, study_code
+from launch.study import organiser, relay, study_code
 from launch.study.invitation import MOST_BYTES, Invitation, check_weights_complete, weights_sha256
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
@@ -25,6 +26,7 @@ from launch.study.study_folder import (
     IDENTITY,
     KEEPERS,
     MARKS,
+    PASSWORDS,
     authority_of,
     folder_of,
     inputs_of,
@@ -65,14 +67,35 @@ def invite(
     Raises:
         UsageError: there is no such seat, or the study has no secrets yet.
     """
-    if is_withdrawn:
-        if code is not None:
-            raise UsageError(f"{code_option.words(code)[0]}: --withdraw writes no invitation; leave it out")
-        return withdraw(file, site, study, log, has_new_key)
-    if not 1 <= days <= DAYS:
+    if is_withdrawn and code is not None:
+        raise UsageError(f"{code_option.words(code)[0]}: --withdraw writes no invitation; leave it out")
+    if not is_withdrawn and not 1 <= days <= DAYS:
         raise UsageError(f"--days {days}: expected 1 to {DAYS}")
     folder = folder_of(file, study)
-    relay.wait_for_start(file, folder, log)
+    if not is_withdrawn:
+        relay.wait_for_start(file, folder, log)
+    with QueueFolder(folder).locked() if (folder / PASSWORDS).is_file() else contextlib.nullcontext():
+        if is_withdrawn:
+            _withdraw(file, site, folder, log, has_new_key)
+        else:
+            _write_invitation(file, site, out, folder, days, log, has_new_key, code, script_words)
+    if has_new_key and study is None and organiser.submissions(file):
+        # This encrypts the relay's queue with the new key.
+        organiser.overview(file)
+    return 0
+
+
+def _write_invitation(
+    file: str,
+    site: str,
+    out: str | None,
+    folder: Path,
+    days: int,
+    log: Log,
+    has_new_key: bool,
+    code: str | None,
+    script_words: Sequence[str],
+) -> None:
     custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     if experiment.init_from:
@@ -136,16 +159,14 @@ def invite(
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: python -m launch join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
     log.log(f"or, for all experiments that you submit: python -m launch serve {path.name} --root THEIR-DATA")
-    return 0
 
 
-def withdraw(file: str, site: str, study: str | None, log: Log, has_new_key: bool = False) -> int:
+def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
     """Lock the seat of a site: its connections end at once, and the others go on without it after its lease.
 
     Raises:
         UsageError: there is no such site, or the relay does not answer.
     """
-    folder = folder_of(file, study)
     experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
     # A site that has been taken off the list of seats is still known by its password.
@@ -163,7 +184,6 @@ def withdraw(file: str, site: str, study: str | None, log: Log, has_new_key: boo
     else:
         log.log(f"{site} is out; the others continue without it")
         log.log("it keeps the run key, which opens whatever the relay's owner shows it; --new-key renews that")
-    return 0
 
 
 def _warn_of_packages(code: str | None, log: Log) -> None:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import redis
 
-import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.peers_wording import in_degans_words
@@ -207,7 +206,7 @@ def settings_of(file: str, number: int) -> Experiment:
     """An experiment as the sites have it, at the study's present relay. Raises UsageError."""
     one = submission(file, number)
     inputs = _inputs(file, one)
-    plain = degan.settings.parse(one.settings)
+    plain = invitation.parsed(one.settings)
     digest = invitation.inputs_digest(inputs.code, inputs.weights, plain["data"]["batch_size"])
     overrides = [f"security.study={one.study}", f"security.inputs={json.dumps(digest)}"]
     overrides += ["run.baseline=true"] if plain["run"]["share_verdict"] else []
@@ -248,7 +247,7 @@ def overview(file: str) -> Overview:
     return Overview(experiments, frozenset(online), why)
 
 
-def progress(one: Submission, states: States, online: Mapping[str, str], is_stopped: bool, now: float) -> Progress:
+def progress(one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float) -> Progress:
     """An experiment's state, from those of its sites."""
     sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
     for seat, site in sites.items():
@@ -260,8 +259,10 @@ def progress(one: Submission, states: States, online: Mapping[str, str], is_stop
 
     if "running" in found:
         return Progress(one, "running", "", sites)
-    is_pending = any(sites[seat].state in ("unseen", "accepted") for seat in one.seats if seat in online)
     if "finished" in found:
+        # An idle site is about to fetch or test the result.
+        idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
+        is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
         return Progress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
     if is_stopped:
         return Progress(one, "stopped", "", sites)
@@ -340,7 +341,7 @@ class _Study:
             digests = {digest for one in current for digest in (one.code, one.weights, one.manifest) if digest}
             signed = {one.number: self.queue.signed(one.number) for one in known}
             try:
-                relay.publish(signed_index, signed, map(self.queue.file, sorted(digests)))
+                relay.publish(signed_index, signed, [self.queue.file(digest) for digest in sorted(digests)])
             except redis.RedisError as error:
                 raise UsageError(f"the relay has not taken the queue: {relay.explain(error)}; {later}") from None
 

@@ -65,7 +65,7 @@ COMMENTS = {
     "declined": "the experiments that the operator has declined",
     "stats": "for degan stats: site, sum or none; null means none with noise, sum with secure_sum, else site",
     "min_count": "degan stats suppresses smaller counts",
-    "min_patients": "the least number of patients, or else of images, on which this site trains or tests",
+    "min_patients": "the least number of patients, or else of images, with which this site takes part",
     "min_sites": "the least number of sites with which training begins",
     "secure_sum": "the least number of sites in a secure sum; null needs none",
     "epsilon": "the largest epsilon of one experiment; null allows training without noise",
@@ -83,7 +83,9 @@ def of_invitation(experiment: Experiment) -> Policy:
     secure_sum = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else None
     # No ledger adds up the noise of gossip over experiments.
     has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
-    required = ["keep_local"] * bool(experiment.keep_local) + ["mode.noise"] * has_gossip_noise
+    # Another split would let the organiser select samples, and an epsilon would not cover one site's messages.
+    required = ["data.split.kind"] * (not experiment.deals_samples)
+    required += ["keep_local"] * bool(experiment.keep_local) + ["mode.noise"] * has_gossip_noise
     return Policy(
         data=(experiment.data.name,) if experiment.data.name != "own" else (),
         send=tuple(data_sent(experiment)),

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import itertools
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -173,23 +173,24 @@ class RelayQueue:
 
     # --- the organiser ------------------------------------------------------------------------
 
-    def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Iterable[Path]) -> None:
+    def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path]) -> None:
         """Make the relay's queue equal to these records and files. The index comes last. Raises OSError too."""
+        # First make room: a full relay refuses all writes.
+        needed = tuple(f"{PREFIX}file:{path.name}:".encode() for path in files)
+        if unused := [key for key in self.client.keys(f"{PREFIX}file:*") if not key.startswith(needed)]:
+            self.client.delete(*unused)
+
         contents = {_experiment_key(number): signed for number, signed in experiments.items()}
         for (key, signed), value in zip(contents.items(), self.client.mget(list(contents)), strict=True):
             if self._decrypted(key, value) != signed:
                 self._set(key, signed)
 
-        needed: set[bytes] = set()
         for path in files:
             with open(path, "rb") as file:
                 for part, content in enumerate(iter(lambda: file.read(PART_BYTES), b"")):
                     key = f"{PREFIX}file:{path.name}:{part}"
-                    needed.add(key.encode())
                     if self._get(key) != content:
                         self._set(key, content)
-        if unused := set(self.client.keys(f"{PREFIX}file:*")) - needed:
-            self.client.delete(*unused)
         self._set(INDEX, index)
 
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import errno
 import hashlib
 import json
 import re
@@ -235,7 +236,9 @@ def using(folder: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError, msgspec.DecodeError, SetupError) as error:
-        raise UsageError(f"cannot use the study's folder {folder}: {error}; restore it from a backup") from None
+        is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+        fix = "make room on its disk" if is_full else "restore it from a backup"
+        raise UsageError(f"cannot use the study's folder {folder}: {error}; {fix}") from None
 
 
 def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:

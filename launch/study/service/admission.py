@@ -46,12 +46,14 @@ class DeclinedError(Exception):
     Args:
         reason: for the organiser; it must not depend on the site's files.
         cause: for the site's log.
+        may_pass: whether the cause may disappear without a change of the policy.
     """
 
-    def __init__(self, reason: str, cause: str = ""):
+    def __init__(self, reason: str, cause: str = "", may_pass: bool = False):
         super().__init__(reason)
         self.reason = reason
         self.cause = cause
+        self.may_pass = may_pass
 
 
 class Site(NamedTuple):
@@ -117,7 +119,7 @@ def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> J
     if is_training and (found := list(objections(policy, experiment))):
         raise DeclinedError(f"its policy: {'; '.join(found)}")
     if code is not None and (missing := missing_packages(code)):
-        raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it, and the service continues")
+        raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it", may_pass=True)
 
     new_kinds = {name: what for name, what in data_sent(experiment).items() if is_training and name not in policy.send}
     request = msgspec.structs.replace(_code_request(policy, submission, submitted, code), kinds=new_kinds)
@@ -213,7 +215,7 @@ def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
                 found.update(part)
                 file.write(part)
         if found.hexdigest() != digest:
-            raise DeclinedError("an attached file is missing or altered at the relay")
+            raise DeclinedError("an attached file is missing or altered at the relay", may_pass=True)
 
     if not path.exists():
         path.parent.mkdir(exist_ok=True)

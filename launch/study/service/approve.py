@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from degan.errors import UsageError
 from degan.utils.logs import Log
 from launch.study import invitation, policy, study_code
+from launch.study.relay_queue import OUT
 from launch.study.service.admission import DeclinedError, read_code
 from launch.study.service.folder import Record, Request, ServiceFolder
 
@@ -79,7 +80,7 @@ def _retry(folder: ServiceFolder, number: int, record: Record, log: Log) -> None
             f"experiment {number} is declined, and no approval changes that ({record.reason}); remove the cause, or "
             f"change {folder.policy}"
         )
-    if record.state not in ("failed", "missed", "declined", "stopped"):
+    if record.state not in OUT:
         log.log(f"experiment {number} needs no approval: it is {record.state}")
         return
     try:

@@ -29,16 +29,18 @@ class Inbox:
     Args:
         service: the ID of this service.
         keep_alive: called during long work.
+        now: seconds, monotonic.
 
     Attributes:
         queue: by number, the verified experiments in which this site has a seat.
     """
 
-    def __init__(self, site: Site, service: str, log: Log, keep_alive: Callable[[], None] = lambda: None):
+    def __init__(self, site: Site, service: str, log: Log, keep_alive: Callable[[], None], now: Callable[[], float]):
         self._site = site
         self._service = service
         self._log = log
         self._keep_alive = keep_alive
+        self._now = now
         self.index = Index(site.invited.study_identity)
         self.queue: dict[int, Submission] = {}
         self.records = site.folder.records()
@@ -49,7 +51,9 @@ class Inbox:
         self._verified: set[int] = set()
         # The experiments to review at the next update.
         self._due: set[int] = set()
-        self._retried_s = time.monotonic()
+        # The experiments that are declined for a cause that may pass.
+        self._to_retry: set[int] = set()
+        self._retried_s = now()
         self._warned: dict[str, str] = {}
 
         for record in self.records.values():
@@ -58,10 +62,11 @@ class Inbox:
 
     def update(self, relay: RelayQueue) -> None:
         """Read new experiments and a changed policy, and decide on all that these concern."""
-        is_retry = time.monotonic() - self._retried_s > RETRY_S
+        is_retry = self._now() - self._retried_s > RETRY_S
         if is_retry:
-            self._retried_s = time.monotonic()
-            self._due |= {number for number, record in self.records.items() if record.state == "declined"}
+            self._retried_s = self._now()
+            self._due |= self._to_retry
+            self._to_retry.clear()
         if self._read_index(relay) or is_retry or len(self._verified) + self._refused() < self.index.last:
             self._read_experiments(relay)
         if self._read_policy():
@@ -103,8 +108,10 @@ class Inbox:
             outcome = admit(self._site, self._policy, self.queue[number], fetch)
         except DeclinedError as error:
             decide("declined", error.reason, error.cause)
+            if error.may_pass:
+                self._to_retry.add(number)
         except OSError as error:
-            decide("declined", reason_of(error), f"{error}; the service tries again")
+            self.postpone(number, error)
         except (UsageError, SyntaxError, ValueError, RecursionError) as error:
             decide("declined", "the site cannot read it; the site's log has the cause", str(error))
         else:
@@ -128,6 +135,14 @@ class Inbox:
         line = f"experiment {label}: {state}" + f": {reason}" * bool(reason) + f" ({cause})" * bool(cause)
         write = self._log.warn if state in ("declined", "failed", "missed") else self._log.log
         write("".join(filter(str.isprintable, line)))
+
+    def postpone(self, number: int, error: OSError) -> None:
+        """Decline an experiment until an error of this machine has passed."""
+        if not self.records[number].is_final:
+            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            reason = DISK_FULL if is_full else f"at the site: {error.strerror or 'an error'}"
+            self.note(number, "declined", reason, f"{error}; the service tries again")
+            self._to_retry.add(number)
 
     def conclude(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
         """As `note`, for good."""
@@ -219,11 +234,6 @@ class Inbox:
                 if self.records.get(number, Record()).state != "running":
                     self.records[number] = Record(has_begun=self.records.get(number, Record()).has_begun)
                     self._due.add(number)
-
-
-def reason_of(error: OSError) -> str:
-    """An error of the site's machine, without its paths."""
-    return DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"at the site: {error.strerror or 'an error'}"
 
 
 def _asks_for(request: Request) -> str:

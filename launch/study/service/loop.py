@@ -30,7 +30,7 @@ from launch import processes
 from launch.study.relay_queue import PRESENCE_S, RelayQueue, SiteState
 from launch.study.service import run_keys, schedule
 from launch.study.service.admission import Site
-from launch.study.service.inbox import DISK_FULL, Inbox, reason_of
+from launch.study.service.inbox import DISK_FULL, Inbox
 from launch.study.service.starter import Starter
 from launch.study.submission import Submission
 
@@ -99,7 +99,7 @@ class Service:
         self._starter = starter
         self._log = log
         self._now = now
-        self.inbox = Inbox(site, service, log, self._announce)
+        self.inbox = Inbox(site, service, log, self._announce, now)
         self.run: Run | None = None
         self._states: dict[str, dict[int, SiteState]] = {}
         self._online: set[str] = set()
@@ -259,8 +259,7 @@ class Service:
             job = job._replace(environment=job.environment | {service_terms.ABSENT: str(self._absent_file)})
             self.run = Run(submission, worker, self._starter.start(job, folder.output(number)), is_offer)
         except OSError as error:
-            if not is_offer:
-                self.inbox.note(number, "declined", reason_of(error), f"{error}; the service tries again")
+            self.inbox.postpone(number, error)
             return
         if is_offer:
             self._log.log(f"experiment {submission.label}: offering its model again, as the organiser has asked")
@@ -323,7 +322,7 @@ class Service:
         if run.is_offer or record.state != "running":
             return
         if run.stopped_s < math.inf:
-            inbox.note(run.number, "accepted", "paused until enough sites are ready")
+            inbox.note(run.number, "accepted", "paused")
             return
         end = events.end_of_worker(folder / f"w{run.worker}")
         if code == 0:

@@ -92,8 +92,7 @@ def serve(
             "invitation, or use it with python -m launch join"
         )
     folder = ServiceFolder.of(invited, out)
-    files = {**invited.files, USER: relay_queue.user_of(invited.site), FILE: invited.settings}
-    with open_site(invited, file, files, folder, root, [*overrides, *seat.label_overrides(labels)]) as site:
+    with open_site(invited, file, folder, root, [*overrides, *seat.label_overrides(labels)]) as site:
         if is_unit:
             arguments = list(command_line[command_line.index("serve") :])
             arguments.remove("--systemd")
@@ -103,14 +102,14 @@ def serve(
         with lock.held(folder.path, log.warn), in_degans_words(is_site=True):
             service_id = folder.open(invited, secrets.token_hex(8))
             log.log_to(folder.path / LOG)
-            _introduce(site, is_check, log)
+            introduce(site, is_check, log)
             if is_check:
                 return _check(site, log)
 
             access, run_key = access_of(site.settings, invited.worker)
             assert run_key is not None, "an invitation has the run key"
             with contextlib.closing(RelayQueue(drafts.relay_of(site.settings), access, run_key)) as relay:
-                _run(Service(site, service_id, relay, Starter(), log), site, files, log)
+                _run(Service(site, service_id, relay, Starter(), log), site, log)
     invitation.check_valid(invited, Path(file))
     return 0
 
@@ -119,7 +118,6 @@ def serve(
 def open_site(
     invited: invitation.Invitation,
     file: str,
-    files: dict[str, str],
     folder: ServiceFolder,
     root: str | None,
     own: Sequence[str],
@@ -127,7 +125,7 @@ def open_site(
     """The site with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         home = Path(temporary)
-        nodes.write_secrets(home, files)
+        nodes.write_secrets(home, _files_of(invited))
         code = invited.code.unpack(home, "code") if invited.code else None
         given = seat.study_overrides(invited, home, root)
         try:
@@ -149,6 +147,10 @@ def open_site(
         yield Site(invited, settings, folder, home, root, [*inherited, *own])
 
 
+def _files_of(invited: invitation.Invitation) -> dict[str, str]:
+    return {**invited.files, USER: relay_queue.user_of(invited.site), FILE: invited.settings}
+
+
 def _check_own_settings(overrides: Sequence[str]) -> None:
     own = {*PRIVATE, "data.batch_size"}
     for key in (one.partition("=")[0].strip() for one in overrides):
@@ -159,7 +161,7 @@ def _check_own_settings(overrides: Sequence[str]) -> None:
             raise UsageError(f"--set {key}: the organiser's experiments decide this for all sites; leave it out")
 
 
-def _introduce(site: Site, is_check: bool, log: Log) -> None:
+def introduce(site: Site, is_check: bool, log: Log) -> None:
     """Write the first policy, and say what it allows."""
     path = site.folder.policy
     if not path.exists():
@@ -194,10 +196,10 @@ def _check(site: Site, log: Log) -> int:
     return check.run(site.settings, invited.worker, [], "", dry_run, log)
 
 
-def _run(service: Service, site: Site, files: dict[str, str], log: Log) -> None:
+def _run(service: Service, site: Site, log: Log) -> None:
     with Interrupts() as interrupts, contextlib.closing(service):
         while not interrupts.count and time.time() < site.invited.until:
-            seat.restore_secrets(site.secrets, files)
+            seat.restore_secrets(site.secrets, _files_of(site.invited))
             service.turn()
             has_work = any(record.state in ("accepted", "running") for record in service.inbox.records.values())
             time.sleep(ACTIVE_POLL_S if has_work or service.run else IDLE_POLL_S)
