@@ -59,6 +59,7 @@ nav:
           - Sweeps: sweeps.md
       - Several machines:
           - Running a study: study.md
+          - Many experiments: service.md
           - The report of a study: study-report.md
           - At a site: site.md
           - Statistics before training: stats.md

@@ -53,8 +53,8 @@ class Run(Settings, frozen=True):
     """After the last step each worker chooses [a personal model](verdict.md#the-personal-model) on its validation data,
     and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."""
     share_verdict: Private[bool] = False
-    """In a [study](study.md#the-leader), each site computes its verdict and sends it for the leader's table. A site can
-    turn this off, but not on."""
+    """In a [study](study.md#the-organiser), each site computes its verdict and sends it for the study's table. A
+    site can turn this off, but not on."""
     share_curves: Private[bool] = False
     """In a study, each site sends its metrics of each evaluation, its attendance and its software versions for [the
     report](study-report.md). A site can turn this off."""
