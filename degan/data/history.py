@@ -1,4 +1,4 @@
-"""What a run remembers of its samples, so that it can resume with more of them.
+"""A run's record of its samples, which lets it resume after the data has grown.
 
 `wN/samples.json` holds for each sample a hash of its name, a digest of its content, its label and its part; no name and
 no header field. A resumed run finds its samples again by name, or by content where files were renamed.
@@ -30,12 +30,12 @@ _SITES = "sites.json"
 
 
 class Rules(enum.IntEnum):
-    """How a run finds the samples and labels of its folder. It keeps the rules of its first start.
+    """The version of the rules by which a run finds its folder's samples and labels, fixed at its first start.
 
     Attributes:
         WITHOUT_LISTS: folders are the classes; no masks, no patients, no DICOM and no NIfTI.
         FIRST_LISTS: the same, but a label list sorts a flat folder (`degan.data.folder.first_release`).
-        GUESSED: every guess of `degan.data.folder.released_rules` stands.
+        GUESSED: every guess of `degan.data.folder.released_rules` applies.
         CURRENT: a guess that the data contradicts is dropped, and copies stay in one part.
     """
 
@@ -55,15 +55,15 @@ class Entry(NamedTuple):
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
-    """The data of a run as it was read last.
+    """A run's data at its last reading.
 
     Attributes:
         digests: of the data of this run, from its first start on; the last one is that of `entries`.
-        classes, channels, scales: as the networks have learnt them.
+        classes, channels, scales: those that the networks were trained with.
         is_first_release: whether the run reads its folder by the rules of the first release.
         version: of those rules; see `rules`.
         inherited: the contents on which the run's initial weights have trained.
-        removed: samples that the run has had before; if they return, they keep their part.
+        removed: samples that were deleted; if they return, they keep their part.
         reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
         validation: the contents of the training entries that `data.validation` holds out.
         pixels: by content, the digest of the pixels alone, which a copy in another file has too.
@@ -101,7 +101,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         return self.trained.union(validated)
 
     def known_as(self, contents: Sequence[str], known: Collection[str]) -> list[str]:
-        """These contents of its samples, but the pixels of a sample that is `known` only by them."""
+        """`contents`, with the pixel digest in place of each one that is in `known` only by its pixels."""
         return [self.pixels[one] if one not in known and self.pixels.get(one) in known else one for one in contents]
 
     def training_contents(self, count: int) -> list[str]:
@@ -111,7 +111,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Matches(NamedTuple):
-    """The earlier entry of each sample, None for a new one; and how many earlier samples have other content now."""
+    """Each sample's earlier entry, None for a new one; and the number of earlier samples whose content has changed."""
 
     entries: list[Entry | None]
     altered: int = 0
@@ -177,14 +177,14 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
 
 
 def first_release(data: Data) -> tuple[str, int] | None:
-    """Of a run without a history: the digest of its data, and when it last started, in ns; None for a new run."""
+    """For a run without a history, its data's digest and its last start time in ns; None for a new run."""
     home = _home(data.history, data) if isinstance(data, RunData) else None
     summary = None if home is None else _summary(home)
     return None if home is None or summary is None else (summary.digest, (home / _SUMMARY).stat().st_mtime_ns)
 
 
 def match(history: History | None, names: Sequence[str], contents: Sequence[str]) -> Matches:
-    """Find today's samples, given by their hashed names and their digests, among the earlier ones."""
+    """Match the current samples, given by hashed name and content digest, with the earlier ones."""
     if history is None:
         return Matches([None] * len(names))
     by_name = {entry.name: entry for entry in history.entries}
@@ -205,9 +205,9 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
 
 
 def continued(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
-    """Today's history, with the digests of the earlier one if it continues that; and what has changed, in words.
+    """The current history, with the earlier digests if it continues that one; and a description of the changes.
 
-    Data continues while it has the same classes and most of its samples, and none has other content or another part.
+    Data continues if it has the same classes and most of its samples, and no sample has changed its content or part.
     """
     if before is None:
         return now, ""

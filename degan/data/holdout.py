@@ -1,4 +1,4 @@
-"""The choice of test samples where the data names none: about a tenth of each class, in whole groups.
+"""Chooses the test samples if the data names none: about a tenth of each class, in whole groups.
 
 A group is a patient, a volume, or one image. The groups whose names have the smallest SHA-256 are held out, so the
 choice depends neither on the disk's order nor on a seed. Samples that a run has used before keep their part, and new
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 
 def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
-    """As `hold_out`, but the name of each group decides alone, so that no patient moves another one to another part."""
+    """As `hold_out`, but each group's name alone decides, so that no patient moves another to a different part."""
     return [int.from_bytes(hashlib.sha256(name).digest()[:8]) < share * 2**64 for name in groups]
 
 
@@ -25,8 +25,8 @@ def hold_out(
     Args:
         labels, groups: of each sample.
         fixed: whether each sample was a test sample before; None for a new one.
-        least: so many samples are held out in all, if the groups allow it.
-        share: of each class that is held out.
+        least: the minimum total to hold out, if the groups allow it.
+        share: the fraction of each class to hold out.
     """
     members: dict[bytes, list[int]] = defaultdict(list)
     for number, name in enumerate(groups):

@@ -1,4 +1,4 @@
-"""The split of the samples between workers: a pure function of the labels, the number of workers and the seed.
+"""Splits the samples among workers, as a pure function of the labels, the number of workers and the seed.
 
 Every worker computes the whole table from the same arguments and takes its own row. No part is empty. The parts are
 disjoint, and together they are all samples. Exceptions:
@@ -7,8 +7,8 @@ disjoint, and together they are all samples. Exceptions:
 | --- | --- | --- |
 | `classes` | yes | all samples of the classes that some worker lists |
 | `fegan` | yes | without the samples that no worker wants |
-| `all` | no: each part is the whole data set | all samples |
-| `sample` | no: each part is drawn from the whole data set | without the samples that no worker draws |
+| `all` | no: each part is the whole dataset | all samples |
+| `sample` | no: each part is drawn from the whole dataset | without the samples that no worker draws |
 
 So the sum of the parts' sizes may be more than the number of samples.
 """
@@ -26,7 +26,7 @@ Split = Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Samp
 
 MAX_REDRAWS = 1000
 MOST_OF_WORKER_0 = 7500  # samples, with `fegan`; the released code's number, an eighth of MNIST
-_PURPOSE = 0x5B17  # keeps this stream of random numbers apart from others drawn from the same seed
+_PURPOSE = 0x5B17  # separates this random stream from others with the same seed
 
 
 def split(
@@ -39,7 +39,7 @@ def split(
         labels: int64 `(n,)`, >= 0.
         workers: how many, >= 1.
         seed: of the experiment, >= 0.
-        people: int64 `(n,)`, the person whose sample each one is; only `people` reads them.
+        people: int64 `(n,)`, the writer or user of each sample; only `people` reads them.
 
     Returns:
         For each worker the sorted indices of its samples, int64 `(k,)`, k >= 1. With `own` these are all
@@ -121,7 +121,7 @@ def _by_classes(kind: Classes, labels: np.ndarray, workers: int, random: np.rand
                     f"data.split.groups[{number}] names class {name}, but the data has {_classes_in_words(present)}"
                 )
     parts: list[list[np.ndarray]] = [[] for _ in range(workers)]
-    # One group of each worker, or several where there are fewer workers than groups.
+    # One group per worker, or several if there are fewer workers than groups.
     held = [kind.groups[worker % len(kind.groups) :: workers] for worker in range(workers)]
     for name in present:
         holders = [worker for worker, groups in enumerate(held) if any(name in group for group in groups)]
@@ -135,7 +135,7 @@ def _by_classes(kind: Classes, labels: np.ndarray, workers: int, random: np.rand
 
 
 def _by_dirichlet(kind: Dirichlet, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Per class, contiguous pieces in proportions from Dir(alpha); drawn again until all have enough."""
+    """Per class, contiguous pieces in proportions from Dir(alpha); redrawn until every worker has enough."""
     _check_enough(kind.min_samples, labels, workers)
     members = [np.flatnonzero(labels == name) for name in np.unique(labels)]
     sizes = np.array([len(member) for member in members])
@@ -156,7 +156,7 @@ def _by_dirichlet(kind: Dirichlet, labels: np.ndarray, workers: int, random: np.
 
 
 def _by_shards(kind: Shards, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Contiguous cuts of the samples in label order, dealt out at random."""
+    """Contiguous slices of the samples in label order, assigned at random."""
     count = kind.per_worker * workers
     if count > len(labels):
         raise DataError(
@@ -178,7 +178,7 @@ def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.G
     the most get one each.
 
     The released experiments take magic_num 3,000 for MNIST, half of the mean class, which is therefore the default
-    for any data set. Their `ramp` is 200, for Tiny ImageNet's 200 classes: with 10 classes and fewer than 23 workers
+    for any dataset. Their `ramp` is 200, for Tiny ImageNet's 200 classes: with 10 classes and fewer than 23 workers
     every worker holds all classes, and only the numbers are uneven. A ramp of the number of classes (the released code
     names 10 to 25 as tried) makes the low workers poor in classes. The released code's
     later cap of r squared is not used here.
@@ -237,7 +237,7 @@ def _ration(wanted: np.ndarray, supply: int) -> np.ndarray:
 
 
 def _by_mixed(kind: Mixed, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """A random fraction dealt out evenly, the rest cut in label order; the sizes differ by at most one."""
+    """A random fraction split evenly, and the rest sliced in label order; the sizes differ by at most one."""
     order = random.permutation(len(labels))
     evenly, rest = np.split(order, [round(kind.even * len(labels))])
     rest = rest[np.argsort(labels[rest], kind="stable")]
@@ -249,7 +249,7 @@ def _by_mixed(kind: Mixed, labels: np.ndarray, workers: int, random: np.random.G
 
 
 def _by_people(people: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Whole people, in random order; their numbers differ by at most one."""
+    """Each writer or user goes to one worker, at random; the workers' numbers of them differ by at most one."""
     present = np.unique(people)
     if len(present) < workers:
         raise DataError(f"data.split: {len(present)} users are too few for {workers} workers; use fewer workers")

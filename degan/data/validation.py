@@ -1,4 +1,4 @@
-"""The validation part, which every choice of a model reads: the data's own, or a share of the training part.
+"""The validation part, on which every model is chosen: the data's own, or a fraction of the training part.
 
 The share is held out by patient, as the test part is (`degan.data.holdout`). A run's history records it, so a sample
 that has been trained on never becomes a validation sample, also after a resume with more data or a warm start.

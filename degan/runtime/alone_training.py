@@ -1,7 +1,7 @@
 """The model that a worker would have trained without its peers, and the fine-tuning of the joint one.
 
 It starts from the run's initial weights, and trains on the worker's shard for as long as a worker that takes part in
-every step. With validation data it is taken at its best, so that overfitting does not pass for a gain of the study.
+every step. With validation data its best weights count, so that overfitting is not mistaken for a gain of the study.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from degan.training.schedule import share
 from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
-# It is validated whenever the run is, and at least so often.
+# The lone model is validated whenever the run is, and at least this many times.
 LEAST_VALIDATIONS = 10
-# A fine-tuning has these shares of the batches and of the learning rate.
+# Fine-tuning uses these fractions of the batches and of the learning rate.
 TUNED_BATCHES, TUNED_RATE = 0.2, 0.25
 
 Validate = Callable[[Model], Metric | None]
 
 
 class Alone(NamedTuple):
-    """A network after so many batches, with the weights that it had after `best_batches`, if that is not None."""
+    """A network trained for `batches`, with its weights from `best_batches` unless that is None."""
 
     network: torch.nn.Module
     batches: int
@@ -129,7 +129,7 @@ def _fit(
     """Train until the last of the `due` batches; returns the one whose weights the learner has, as `_Best.batches`.
 
     Args:
-        rate: gives the share of the learning rate for the number of a batch.
+        rate: maps a batch's number to its factor on the learning rate.
         due: the batches after which the model is validated; 0 is before the first.
     """
     shard, batches = shard.rewound(), max(due)
@@ -158,7 +158,7 @@ def _fit(
 
 
 def _batches(settings: Experiment, drawn: int, step: int, took_part: int, build: Callable[[], TaskLearner]) -> int:
-    """How many batches a worker draws that trains in every step; this one has drawn so many."""
+    """The number of batches that a worker draws if it trains in every step; this one drew `drawn`."""
     if took_part and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
         return max(drawn, round(drawn * step / took_part))
     if took_part >= step and not settings.mode.traits.has_rounds:
@@ -177,7 +177,7 @@ def _validated(batches: int, steps: int, every: int) -> set[int]:
 
 
 class _Best:
-    """The weights of a learner at its best validation figure; the later of two equal ones."""
+    """Keeps a learner's weights at its best validation metric; the later ones on a tie."""
 
     def __init__(self, learner: TaskLearner, validate: Validate):
         self._learner, self._validate = learner, validate

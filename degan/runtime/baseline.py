@@ -1,4 +1,4 @@
-"""The verdict: what a worker has with its peers, against what it would have without them.
+"""The verdict: a worker's result with its peers, compared with its result without them.
 
 | run | alone | together |
 | --- | --- | --- |
@@ -45,7 +45,7 @@ from degan.storage.runs.verdict import ALONE, AtSite, Comparison, OfClass, Perso
 from degan.training import summed
 from degan.training.names import CLASSIFIER
 
-# The seed of the small classifier moves its accuracy by points, so one training of each side proves little.
+# The small classifier's accuracy varies by percentage points between seeds, so each side is trained several times.
 SEEDS = 3
 NO_TEST = "it has no test data; add some, or evaluate the model at a site that has"
 
@@ -65,14 +65,14 @@ def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | 
 
 @dataclass(frozen=True)
 class Judge:
-    """Computes the verdict of one worker, for settings of which `why_not` says nothing.
+    """Computes one worker's verdict, for settings to which `why_not` has no objection.
 
     Attributes:
         settings: with the worker's data.
         home: the worker's folder.
         step: of the model.
         shard: the worker's, at the position that its training has reached.
-        progress: called often with the share of the work that is done; may raise to end the work.
+        progress: called often with the completed fraction; may raise to cancel.
     """
 
     settings: Experiment
@@ -121,7 +121,7 @@ class Judge:
                 return self._none("it has trained no student; see mode.students")
             network = best
 
-        # First, because the network then takes its features from the cache.
+        # First, so that the evaluation below finds the features in the cache.
         of_sums = self._discriminants(network) if self.settings.is_discriminant else {}
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
         reason = NO_TEST if together is None else comparison.unfit(together, "together")
@@ -213,7 +213,7 @@ class Judge:
     def _candidates(
         self, models: dict[str, nn.Module], batches: int, valid: Cases, evaluator: TaskEvaluator, device: torch.device
     ) -> Iterator[tuple[str, nn.Module]]:
-        """Those beside the lone and the joint model."""
+        """The candidates for the personal model, other than the lone and the joint one."""
         lone, joint = models[ALONE].state_dict(), models[personal.JOINT].state_dict()
         tuned = alone_training.learner_with(self.settings, evaluator, device, joint)
         validate = functools.partial(evaluator.validate, cases=valid)
@@ -256,7 +256,7 @@ class Judge:
         return self._none(found) if isinstance(found, str) else Verdict(step=self.step, overall=found)
 
     def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
-        """The verdict of the answers to the cases, bool `(seeds, n)`."""
+        """The verdict from whether each case was classified correctly, bool `(seeds, n)`."""
         labels, names = cases.labels, cases.source.classes
         trained, tested = (np.bincount(some, minlength=len(names)).tolist() for some in (self.shard.labels, labels))
         accuracies = [

@@ -1,12 +1,12 @@
-"""The final model of a run stays at the workers' nodes, for those who were away at its end.
+"""Keeps a run's final model at the workers' nodes, for those that were absent at the end.
 
-Each worker that finishes leaves a mark with the digest of its weights, and some leave the model. A worker that comes
-later, or still waits for the others, ends with that model. In a study the mark outlasts the model: sites that see it
+Each worker that finishes writes a mark with the digest of its weights, and some publish the model. A worker that
+arrives later, or is still waiting, finishes with that model. In a study the mark outlives the model: sites that see it
 wait until a finished site offers the model again, and do not train a second one.
 
-No single site decides what the result is. A model is taken only if its weights have the digest that most finished
-sites name (`degan.storage.runs.provenance`). Where the sites end with slightly different models, as on a graph, the
-medoid of those on offer is taken.
+No single site decides the result. A model is accepted only if its weights have the digest that most finished sites name
+(`degan.storage.runs.provenance`). If the sites end with slightly different models, as on a graph, the medoid of the
+offered ones is taken.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from peers.wire.layout import WholeVectors
 BOARD = provenance.RESULT
 # How long the mark of a study's site lasts.
 STUDY_MARK_S = 10 * 365 * 86_400
-# The time between two looks at the marks.
+# The poll interval for the marks.
 LOOK_S = 1.0
-# The medoid is that of at most so many models, compared on about so many values of each vector.
+# The medoid is computed from at most this many models, on about this many values of each vector.
 MOST_OFFERS, COMPARED = 15, 2**16
 # What a state from another machine may raise.
 MALFORMED = (MessageError, KeyError, TypeError, ValueError, AttributeError)
@@ -52,14 +52,14 @@ class StopRequestedError(PeersError):
 
 
 class Taken(NamedTuple):
-    """The origin of a final model: the worker that has left it, and how many steps that worker trained alone."""
+    """The origin of a fetched final model: the worker that published it, and the steps that it trained alone."""
 
     giver: int
     alone_steps: int
 
 
 class Form(NamedTuple):
-    """What the networks were built for; `blueprint` is as of `Learner`."""
+    """The shapes that the networks were built for; `blueprint` is `Learner.blueprint`."""
 
     sample_shape: tuple[int, ...]
     classes: int
@@ -67,7 +67,7 @@ class Form(NamedTuple):
 
 
 class Left(NamedTuple):
-    """A state that a site has left in a slot of the relay; its vectors are not decoded yet."""
+    """A state that a site has published in a slot of the relay, with its vectors still encoded."""
 
     worker: int
     fingerprint: bytes
@@ -95,7 +95,7 @@ class Rebuilt(NamedTuple):
 
 
 def _sizes(learner: Learner) -> dict[str, int]:
-    """The trained values and the running statistics of all networks; no moments."""
+    """The sizes of all networks' parameters and buffers, without optimiser state."""
     return {name: size for name, size in learner.sizes.items() if not names.is_moment(name)} | learner.fixed_sizes
 
 
@@ -119,7 +119,7 @@ def weights_digest(settings: Experiment, learner: Learner) -> str:
 
 
 def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
-    """For `mark`: the learner's model as it may leave; empty where noise keeps it here. `saved` is as of `give`."""
+    """The learner's model for `mark`; empty if noise keeps it from leaving. `saved` is as in `give`."""
     state = state_to_send(settings, learner, _sizes(learner), saved)
     return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
 
@@ -133,7 +133,7 @@ def _fitting(bus: Bus, settings: Experiment) -> dict[int, Mark]:
 
 
 def _seated(settings: Experiment, found: Mapping[int, Mark]) -> dict[int, Mark]:
-    """The marks by today's number of the seat that has left them; a seat that was given up has none."""
+    """The marks by the current worker number of their seats; a removed seat has none."""
     slots = provenance.by_seat(settings, {slot: one.provenance for slot, one in found.items() if one.provenance})
     return {number: found[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots}
 
@@ -143,7 +143,7 @@ def _provenances(found: Iterable[Mark]) -> list[Provenance]:
 
 
 def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
-    """The workers that have finished a run with these settings, each with the incarnation that has left the mark."""
+    """The workers that have finished a run with these settings, each with the incarnation that wrote its mark."""
     found = _fitting(bus, settings)
     return {worker: one.incarnation for worker, one in _seated(settings, found).items() if found.get(worker) is one}
 
@@ -163,7 +163,7 @@ def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
 
 
 def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
-    """What the finished workers say about the model of a board; it has the model's step too."""
+    """The finished workers' vote on a board's model, which also gives its step."""
     return provenance.agreed_model(_provenances(_seated(settings, _fitting(bus, settings)).values()), board)
 
 
@@ -174,7 +174,7 @@ def mark(
     models: Mapping[str, Model] = NOTHING,
     is_taken: bool = False,
 ) -> None:
-    """Show that this worker has finished. Arguments as of `degan.storage.runs.provenance.of`. Raises BusError."""
+    """Mark this worker as finished. The arguments are those of `provenance.of`. Raises BusError."""
     seconds = STUDY_MARK_S if settings.security.study else settings.bus.keep_result_h * 3600
     if seconds:
         mine = provenance.of(settings, bus.worker, facts, models, is_taken)
@@ -201,7 +201,7 @@ def give(
     classes: int = 1,
     board: str = BOARD,
 ) -> None:
-    """Leave our networks at our node, before `mark`. Raises BusError.
+    """Publish this worker's networks at its node, before `mark`. Raises BusError.
 
     Args:
         facts: those that all workers agree on.
@@ -224,7 +224,7 @@ class Reoffer(NamedTuple):
     """What a finished worker does when it is started again.
 
     Attributes:
-        must_mark, must_give: whether it leaves a new mark, and with it its model.
+        must_mark, must_give: whether it writes a new mark, and whether it publishes its model too.
         warning: why its model is not the run's result; else "".
     """
 
@@ -294,7 +294,7 @@ def take(
     seated = _seated(settings, found) or found
     votes = provenance.agreed_model(_provenances(seated.values()), board)
     if votes.agreed is None and provenance.has_one_model(settings):
-        # A worker that has given up its own final model settles a tie.
+        # A worker that discards its own final model breaks a tie by abstaining.
         others = [one for worker, one in seated.items() if worker != bus.worker]
         votes = provenance.agreed_model(_provenances(others), board) if others else votes
 
@@ -359,7 +359,7 @@ def _chosen(
         read: returns the model of a slot, if it has one.
     """
     sketches: dict[int, np.ndarray] = {}
-    # The marks of degan 0.2.0 name no weights. Unless a majority does, their models stand on their own.
+    # The marks of degan 0.2.0 name no weights. Their models are accepted unless a majority names others.
     is_open = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
     offer = None
     for slot, one in found.items():
@@ -388,7 +388,7 @@ def _chosen(
 
 
 def _sketch(vectors: Vectors) -> np.ndarray:
-    """Evenly spaced values of a model, float64; a value that is not finite is far from all others."""
+    """Evenly spaced values of a model, float64; a non-finite value becomes an outlier."""
     values = np.concatenate([vector[:: 1 + vector.size // COMPARED] for _, vector in sorted(vectors.items())])
     return np.where(np.isfinite(values), values.astype(np.float64), 1e40)
 
@@ -473,9 +473,9 @@ def _is_training(bus: Bus) -> bool:
 
 
 class Watch:
-    """Tells a worker that waits for others, possibly for days, when there is nothing to wait for any more.
+    """Ends the wait of a worker, which may last for days, when the run has finished or was stopped.
 
-    Create it before `take` is tried, so that it misses no result that comes in between.
+    Create it before calling `take`, so that it does not miss a result that arrives in between.
     """
 
     def __init__(self, bus: Bus, settings: Experiment):
@@ -486,11 +486,11 @@ class Watch:
         self._next_look_s = 0.0
 
     def __call__(self) -> Collection[int]:
-        """The sites without which the study must not begin again, because they have finished it.
+        """The sites that have finished the study, without which it must not start again.
 
         Raises:
             LeaseExpiredError: a worker has just finished; the next incarnation takes its model.
-            StopRequestedError: the leader of the study has stopped it.
+            StopRequestedError: the organiser has stopped the study.
         """
         if self._is_site and self._bus.is_asked_to_stop:
             raise StopRequestedError("the organiser has stopped the study")

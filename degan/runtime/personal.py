@@ -59,7 +59,7 @@ def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) ->
 
 
 def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
-    """The choice among these validation rows, which may be none, with what it rests on."""
+    """The choice among these validation rows, which may be empty, with the evidence for it."""
     if not rows:
         return Personal(ALONE, why_not=NO_VALIDATION)
     values = {candidate: number(comparison.ranking(one)[1].value) for candidate, one in rows.items()}
@@ -73,7 +73,7 @@ def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None)
 
 
 def blended(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The mean of two models' tensors; counts, indices and what is no tensor are those of the first."""
+    """The mean of two models' tensors; integer tensors and other values come from the first."""
 
     def mean(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
         has_mean = isinstance(one, torch.Tensor) and (one.is_floating_point() or one.is_complex())
@@ -83,10 +83,10 @@ def blended(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor
 
 
 def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
-    """Those of some held-out cases that stand for a worker's own data.
+    """The held-out cases that represent a worker's own data.
 
-    A site's are all its own. Where one dataset is dealt to the workers, they are those of the worker's writers or
-    users, or else the first cases of each class, in the proportions in which the worker holds the classes.
+    At a site that is all of them. If one dataset is split among the workers, they are the cases of the worker's writers
+    or users, or else the first cases of each class, in the proportions in which the worker holds the classes.
     """
     if not settings.deals_samples or isinstance(settings.data.split, Iid | All) or not len(cases):
         return cases

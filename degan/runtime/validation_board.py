@@ -1,11 +1,10 @@
-"""How the workers of a run share their validation figures, so that all choose the same best round.
+"""Shares the workers' validation metrics, so that all choose the same best round.
 
-After an evaluation a worker posts its figure on a board, merges the boards of the workers that it can read into its
-own, and posts again. On a graph the figures spread that way. The round is judged once every worker that anybody has
-seen alive has an entry. A worker that finds a peer's choice of this round takes that instead, so a late or returning
-worker has the others' choice too.
+After an evaluation a worker posts its metric on a board, merges the boards that it can read into its own, and posts
+again; on a graph the metrics spread that way. The round is decided once every worker that any peer has seen alive has
+an entry. A worker that finds a peer's choice for this round adopts it, so late and returning workers agree too.
 
-A worker without a board takes no part, and is not awaited. It joins in as soon as it sees one.
+A worker without a board takes no part and is not awaited. It joins as soon as it sees one.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from peers.errors import BusError, MessageError
 from peers.session.states import fetch_state, layout_of, post_state
 from peers.types import Sought
 
-# The time between two looks grows from the first to the second.
+# The poll interval grows from the first to the second.
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
 # For how long the last post can be read after a worker's end.
 KEPT_S = 600.0
@@ -38,9 +37,9 @@ class Post(msgspec.Struct, frozen=True):
     """What a worker knows of the round after `step`.
 
     Attributes:
-        figures: those that it has.
-        heard: the workers with an entry: they have given a figure, have none, or are gone.
-        awaited: the workers that somebody has seen alive.
+        figures: the metrics that it has received.
+        heard: the workers with an entry: they have posted a metric, have none, or are gone.
+        awaited: the workers that any peer has seen alive.
     """
 
     step: Count
@@ -51,7 +50,7 @@ class Post(msgspec.Struct, frozen=True):
 
 
 class ValidationBoard:
-    """One worker's part. Only the main thread calls it.
+    """One worker's side of the exchange. Not thread-safe.
 
     Args:
         is_stopped: whether the user has asked this worker to leave.
@@ -103,7 +102,7 @@ class ValidationBoard:
         return mine.choice
 
     def present(self) -> frozenset[int]:
-        """The workers that have given a figure in the newest round."""
+        """The workers that have posted a metric in the newest round."""
         return frozenset(one.worker for one in self._posted.figures) if self._posted else frozenset()
 
     def end(self) -> None:
@@ -116,7 +115,7 @@ class ValidationBoard:
         return any(self._read(peer, is_live) for peer, is_live in self._peers().items())
 
     def _merged(self, mine: Post) -> Post:
-        """With all that the peers have posted."""
+        """This worker's post merged with those of its peers."""
         figures, heard, awaited = {one.worker: one for one in mine.figures}, set(mine.heard), set(mine.awaited)
         choice = mine.choice
         # The leases first: a worker posts before it ends.
@@ -166,5 +165,5 @@ class ValidationBoard:
 
 
 def _named_as(choice: Choice, other: Choice) -> Choice:
-    """For a worker without validation data, which does not know the metric."""
+    """`choice` with the metric's name and direction, which a worker without validation data does not know."""
     return msgspec.structs.replace(choice, metric=other.metric, better=other.better)

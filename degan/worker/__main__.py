@@ -51,12 +51,11 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
     """Run one worker.
 
     Args:
-        argv: the words after the program's name.
-        origin: the things that the worker gets from its process.
+        argv: the command-line arguments, without the program's name.
+        origin: what the worker inherits from its process.
 
     Returns:
-        0 when done or asked to stop; 1 when the run failed; 2 when a person has to fix something; 3 when this worker
-        has lost all of its peers, and ends alone.
+        0 when finished or stopped; 1 when the run failed; 2 for a usage error; 3 when the worker lost all its peers.
     """
     open_streams()
     own_words, script_words = code_option.split_words(argv)
@@ -70,7 +69,7 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
             console.error(str(error))
             return ISOLATED
         except (KeyboardInterrupt, SystemExit) as ending:
-            # Ctrl-C interrupts a process before its first step only, and never a thread.
+            # Ctrl-C raises only before a process's first step, and never in a thread.
             if isinstance(ending, KeyboardInterrupt) and not signals.has_begun and not origin.is_thread:
                 console.log("stopped before the first step")
                 console.record("stopped")
@@ -88,7 +87,7 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
 
 
 def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signals: Signals | ThreadSignals) -> int:
-    """Train in one incarnation after the other; returns the exit code. Raises as `Incarnation.live`."""
+    """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
     is_script = code_option.is_script(arguments.code)
@@ -150,10 +149,10 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
 if __name__ == "__main__":
     exit_code = main(sys.argv[1:])
     if "degan.worker.script.run" in sys.modules:
-        # A script relies on Python's own end, which closes its files and calls its `atexit` functions.
+        # A script needs the interpreter's normal shutdown, which closes its files and runs its `atexit` functions.
         sys.exit(exit_code)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    # Everything is closed. To take torch's modules apart as well takes a second of CPU: 15 s on a busy machine.
+    # Everything is closed. Skip the teardown of torch's modules, which takes a CPU-second, or 15 s on a busy machine.
     os._exit(exit_code)

@@ -1,7 +1,7 @@
-"""A worker's part in the choice of the best round: its figure, and the common choice.
+"""A worker's part in choosing the best round: its validation metric, and the common choice.
 
-Workers that end with one model choose together (`degan.runtime.validation_board`). Any other worker, and one whose
-figures must not leave because the run has noise, chooses by its own figures.
+Workers that end with one model choose together (`degan.runtime.validation_board`). Any other worker chooses by its own
+metric, as does one whose metrics must not leave because the run has noise.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from peers.bus.door import Bus
 
 
 class BestRound:
-    """Only the main thread calls it.
+    """One worker's view of the choice. Not thread-safe.
 
     Args:
         home: the worker's folder.
@@ -56,7 +56,7 @@ class BestRound:
         self.choice = Choice()
 
     def begin(self, step: int) -> None:
-        """Training begins after `step`; `choice` is that of the checkpoint that was loaded. Raises BusError."""
+        """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
         record = choices.read(self._home)
         self._curve = {at: value for at, value in record.curve.items() if at <= step} if record else {}
         if record is not None:
@@ -65,7 +65,7 @@ class BestRound:
             self._board.begin(step, self.choice, has_figures=bool(self._setup.found.valid))
 
     def judge(self, step: int, metric: Metric | None) -> None:
-        """Choose after the evaluation of a step; `metric` is this worker's figure, if it has one. Raises BusError."""
+        """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
         figure, before = None, self.choice
         if metric is not None and isinstance(metric.value, float):
             kind = kind_of(metric.name)
@@ -79,7 +79,7 @@ class BestRound:
                 )
 
         if before.step >= step:
-            # A resumed run shows its last step again, and a slow worker has taken the choice of a later round.
+            # A resumed run evaluates its last step again, and a slow worker may already have a later round's choice.
             return
         if self._board is not None:
             self.choice = self._board.judge(step, before, figure)
@@ -96,7 +96,7 @@ class BestRound:
         return self.choice.ended is not None and step >= self.choice.ended
 
     def end(self) -> None:
-        """After the last step: say which round is the best."""
+        """Log the best round after the last step."""
         choice, unit = self.choice, self._settings.unit
         if self._board is not None:
             self._board.end()
@@ -112,7 +112,7 @@ class BestRound:
 
     @property
     def values(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """The choice as values of a checkpoint."""
         return {choices.IN_CHECKPOINT: msgspec.to_builtins(self.choice)} if self.choice.step else {}
 
     def _write(self) -> None:
@@ -120,11 +120,11 @@ class BestRound:
             choices.write(self._home, Record(self.choice, self._curve))
 
     def holders(self) -> frozenset[int]:
-        """The workers that have judged the best round, and so have its model, and that are still here."""
+        """The workers that evaluated the best round, and so have its model, and are still present."""
         return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
 
     def learn(self, bus: Bus, last_step: int) -> None:
-        """Take the best round that the finished workers name, as a worker does that was away at the end."""
+        """Adopt the best round that the finished workers name; for a worker that was absent at the end."""
         votes = final_model.vote(bus, self._settings, BEST)
         if (best := votes.step) is not None and best != self.choice.best:
             self.choice = Choice(step=last_step, best=best)

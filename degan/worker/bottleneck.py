@@ -1,4 +1,4 @@
-"""Whether a worker's training waits for its data, and how many loader workers would end that."""
+"""Detects that training waits for its data, and estimates how many loader workers would fix that."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import math
 
 # From this share of the training time on, the data is a bottleneck.
 LEAST_SHARE = 0.2
-# A shorter wait in all is no evidence.
+# A shorter total wait is not significant.
 LEAST_WAIT_S = 2.0
 # To receive a batch from another process takes about a millisecond.
 LEAST_BATCH_WAIT_S = 0.003
-# The most that is advised to a worker with few or none; the next run tells whether it needs more.
+# The highest advice for a worker with few or no loader workers; the next run shows whether it needs more.
 MOST_AT_FIRST = 8
 
 
@@ -18,12 +18,12 @@ def advised_workers(wait_s: float, trained_s: float, batches: float, workers: in
     """The `data.num_workers` that would keep up with the steps; None where the data is no bottleneck.
 
     Args:
-        wait_s: how much of `trained_s` has gone by in waiting for so many batches.
-        workers: the loader workers that there are.
+        wait_s: the part of `trained_s` spent waiting for `batches` batches.
+        workers: the current number of loader workers.
     """
     if wait_s < max(LEAST_WAIT_S, LEAST_SHARE * trained_s, LEAST_BATCH_WAIT_S * batches):
         return None
-    # Loader workers that are too few are always busy.
+    # Too few loader workers are busy all the time.
     reading_s = workers * trained_s if workers else wait_s
     needed = math.ceil(reading_s / max(trained_s - wait_s, 1e-9))
     return min(max(needed, workers + 1, 2), max(MOST_AT_FIRST, 2 * workers))

@@ -1,6 +1,6 @@
-"""Whether the memory of this host holds its workers: a finding of the doctor, and a check at the start of every run.
+"""Checks that this host has enough memory for its workers, in the doctor and at the start of every run.
 
-A worker's memory is counted in vectors: copies of all its trained values as float32. The data is not counted.
+A worker's memory is counted in vectors: float32 copies of all its trained parameters. The data is not counted.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
 log = logging.getLogger(__name__)
 
-# On a CPU every worker has weights, gradient and two moments.
+# On a CPU every worker holds weights, a gradient, and Adam's two moments.
 LEAST_VECTORS = 4
-# With the average, the window, the parts in flight, and the copies for a checkpoint and for the final model.
+# Including the EMA, the staleness window, messages in flight, and the copies for a checkpoint and the final model.
 MOST_VECTORS = 16
-# From these bytes on a start says how much memory the run takes, also where there is enough.
+# From this size on, the memory of a run is logged even if there is enough.
 NOTABLE_BYTES = 2**32
 
 
 def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 0, held_bytes: int = 0) -> Finding:
-    """The free memory against the needs of the workers on this host.
+    """Compare the free memory with what the workers on this host need.
 
     Args:
-        values: the trained values of one worker.
-        redis_bytes: the needs of one worker on its Redis; 0 where they are not known yet.
-        held_bytes: the part of the needs that this process has taken already; it counts as free.
+        values: the number of one worker's trained parameters.
+        redis_bytes: the memory that one worker needs on its Redis; 0 if not known yet.
+        held_bytes: the part that this process has already allocated; it counts as free.
     """
     free = memory.free_bytes()
     if free is None:
@@ -52,7 +52,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
 
 
 def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) -> None:
-    """Log a line where a run takes much memory, and a warning where the system may end a worker for that.
+    """Log the memory of a large run, and warn if the OOM killer may end a worker.
 
     The arguments are those of `finding`.
 

@@ -1,4 +1,4 @@
-"""The doctor's checks: this host, and then all nodes at the same time."""
+"""The doctor's checks: first this host, then all nodes in parallel."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ from peers.doctor.checkup import look
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
 MOST_AT_ONCE = 32
-# The channels of images where the data is missing; all others are taken to have 3.
+# The channels to assume if the data is missing; 3 for any other dataset.
 CHANNELS = {"digits": 1, "mnist": 1, "fashion-mnist": 1, "femnist": 1}
-# The guesses for a data set that is not here yet. The table of users and films is MovieLens-small's.
+# Assumed for a dataset that is not downloaded yet. The numbers of users and films are MovieLens-small's.
 CLASSES = 10
 WITHOUT_IMAGES = {**dict.fromkeys(POINTS, (2,)), "movielens": (610, 9724)}
 
@@ -79,7 +79,7 @@ def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
     workers: dict[Place, list[int]] = {}
     urls: dict[Place, str] = {}
     for worker, url in enumerate(settings.peers):
-        # Of two workers of one node, one may name its socket and the other may not. Their logins may differ.
+        # Workers of one node may differ in their login, and in whether they name its socket.
         node = RedisUrl.of(url)
         workers.setdefault(node.place, []).append(worker)
         if node.near != node.far or node.place not in urls:
@@ -142,7 +142,7 @@ def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
 
 
 def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
-    """The training data, or None, and the finding. Nothing is downloaded; facts of pictures go to the cache."""
+    """The training data, or None, and the finding. Downloads nothing; image metadata is cached."""
     is_there = False
     try:
         # The dry run of the launcher checks the other folders of a list.
@@ -171,7 +171,7 @@ def _learner(settings: degan.settings.Experiment, source: Source | None) -> Lear
 
 
 def _checkpoint_bytes(learner: Learner) -> int:
-    """The approximate size of a checkpoint on disk: networks and moments, twice the vector for the mode's arrays."""
+    """A checkpoint's approximate size: networks, optimiser state, and two parameter vectors for the mode's arrays."""
     networks = sum(
         tensor.numel() * tensor.element_size() for tensor in model_tensors(learner, frozen_tensors(learner)).values()
     )
@@ -180,7 +180,7 @@ def _checkpoint_bytes(learner: Learner) -> int:
 
 
 def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes: int) -> Finding:
-    """The free disk space for the checkpoints at the present or future run folder."""
+    """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
     run, kept = settings.run, 0
     if settings.checkpoint_every:
         # The best checkpoint stays beside the newest ones.

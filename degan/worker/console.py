@@ -67,7 +67,7 @@ class _Screen(logging.Handler):
     def draw(self, share: float, text: str) -> None:
         with surviving(self.stream):
             if self._bar is None:
-                # The streams stay as they are, so that a lost one can be told.
+                # Do not redirect the streams, so that a closed one can be detected.
                 self._bar = Live(
                     console=RichConsole(stderr=True),
                     auto_refresh=False,
@@ -95,7 +95,7 @@ class Console(Log):
     Args:
         is_quiet: no stages and no progress on standard error; log.txt has all lines.
         is_json: each line on standard error is a JSON object.
-        stream: in the place of standard error, for a worker that is a thread of its process.
+        stream: replaces standard error, for a worker that is a thread of its process.
     """
 
     def __init__(self, is_quiet: bool = False, is_json: bool = False, stream: TextIO | None = None):
@@ -127,7 +127,7 @@ class Console(Log):
         self._record_in(path.parent)
 
     def adopt(self, folder: Path) -> None:
-        """Record the events in a worker's folder before it is held, if a launcher has sent standard error there."""
+        """Record events in a worker's folder before it is locked, if a launcher has redirected standard error there."""
         if _is_same(folder / LOG, self._stderr.stream):
             self._record_in(folder)
 
@@ -168,7 +168,7 @@ class Console(Log):
 
     @contextlib.contextmanager
     def taking_over(self, is_thread_only: bool = False) -> Iterator[None]:
-        """As of every log. Where lines are JSON, Python's warnings become lines too."""
+        """As `Log.taking_over`. With JSON lines, Python's warnings become lines too."""
         if self._is_json:
             logging.captureWarnings(True)
         try:

@@ -1,4 +1,4 @@
-"""The files that describe a run, written when a worker begins: settings, code, data, machine, real samples."""
+"""Writes the files that describe a run when a worker starts: settings, code, data, machine and real samples."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from degan.worker.setup import Setup, shards_json
 from peers.bus.redis.client import server_of
 from peers.errors import PeersError
 
-# A picture of samples has as many rows.
+# A grid of samples is square.
 GRID_COLUMNS = 8
 
 
 def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False) -> None:
-    """Write the files of a worker, and those of the run folder `run` that it is the first for or that are missing.
+    """Write the worker's files, and the run folder's shared ones if they are missing or this is the first worker.
 
     Args:
         is_start: the worker is at step 0.
@@ -93,7 +93,7 @@ def _reals_by_class(setup: Setup) -> np.ndarray:
 
 
 def write_privacy(record: dict[str, Any], run: Path, step: int, has_joined: bool, log: Callable[[str], None]) -> None:
-    """Write what the noise guarantees, for training after `step`. A worker that joins a run sends no step again."""
+    """Record the privacy guarantee for training after `step`. A worker that joins a run repeats no step."""
     earlier = read_object(run / PRIVACY)
     record = with_resumes(record, earlier) if has_joined else at_resume(record, earlier, step, log)
     write_whole(run / PRIVACY, json.dumps(record))
@@ -103,7 +103,7 @@ def start_json(settings: Experiment, worker: int, command_line: Sequence[str]) -
     """The text of environment.json; the launcher's records have the same keys.
 
     Args:
-        command_line: the words that started this worker.
+        command_line: the command that started this worker.
 
     The version of the Redis is null where no server answers: the local mode needs none.
     """

@@ -1,4 +1,4 @@
-"""The doctor's finding about the device: one training step of the experiment on it."""
+"""The doctor's check of the device: one training step of the experiment."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
     """Which device the first worker of this host takes, and whether a step runs there.
 
     Args:
-        source: the training data; None where it is not here, or where degan does not take the steps.
+        source: the training data; None if it is missing, or if a script trains.
     """
     try:
         device = pick_device(settings.device)

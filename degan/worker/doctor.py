@@ -1,10 +1,10 @@
-"""`python -m degan.worker.doctor EXPERIMENT`: every node and this host, checked before or during a run.
+"""`python -m degan.worker.doctor EXPERIMENT`: checks every node and this host, before or during a run.
 
     settings -> this host: data, networks (and with them the bytes that a node needs), device, memory, disk
-             -> every node, all at the same time (`peers.doctor.checkup`)
+             -> every node, in parallel (`peers.doctor.checkup`)
              -> a table, or one JSON document; exit code 2 if anything failed, else 0
 
-The doctor starts and downloads nothing, and leaves nothing behind but the cache of the facts of pictures.
+The doctor starts and downloads nothing, and writes only the cache of image metadata.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _parser() -> console.Parser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Check an experiment; 0 if nothing failed, else 2. Settings that cannot be read are one line on stderr."""
+    """Check an experiment; returns 0 if nothing failed, else 2. Invalid settings are one line on stderr."""
     return console.run("degan doctor", lambda: command(**vars(_parser().parse_args(argv))))
 
 

@@ -1,7 +1,7 @@
-"""How long a run takes on this machine, from a few timed batches, and how many steps fit into some minutes.
+"""Estimates a run's duration on this machine from a few timed batches, and the steps that fit a time budget.
 
 `python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `Plan` of an experiment's text as JSON, for
-`launch new`. The estimate has the computations of all workers, and neither the wire nor the reading of the data.
+`launch new`. The estimate covers the computation of all workers, but neither communication nor data loading.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ from degan.utils import console
 
 MINUTES = 10.0
 TIMED_CALLS, TIMED_IMAGES = 3, 16
-# To import torch, start a worker and write its report; and for a step's exchange and bookkeeping.
+# Fixed costs: importing torch, starting a worker and writing its report; and a step's exchange and bookkeeping.
 START_S, STEP_S = 6.0, 0.004
-# A run has a snapshot about every minute, at most so many, and an evaluation at every fifth.
+# A run takes a snapshot about every minute, up to this limit, and evaluates at every fifth.
 MOST_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
 # Drawing a sample costs about this share of training on one.
 DRAWING = 0.15
 
 
 class Machine(NamedTuple):
-    """This machine, for some workers.
+    """This machine, shared by a number of workers.
 
     Attributes:
         cores: of each worker.
@@ -74,7 +74,7 @@ class Machine(NamedTuple):
         return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} of the cores each")
 
     def seconds_of(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
-        """The median time of a function with one worker's threads; it has to wait for the device itself."""
+        """The median time of a function on one worker's threads. The function must synchronise the device."""
         threads, times_s = torch.get_num_threads(), []
         torch.set_num_threads(max(1, int(self.cores)))
         try:
@@ -88,7 +88,7 @@ class Machine(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """Seconds on the clock while all workers run: of a batch, of an evaluation, and of all that happens once."""
+    """Wall-clock seconds while all workers run: per batch, per evaluation, and for all one-off work."""
 
     batch_s: float
     evaluation_s: float
@@ -96,7 +96,7 @@ class Costs(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The settings of `run` for a length, the batches of a worker in it, and a line that says how long it takes."""
+    """The `run` settings for a duration, each worker's batches, and a line that states the estimate."""
 
     run: dict[str, Any]
     batches: int
@@ -158,7 +158,7 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
 def planned(
     settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
 ) -> Plan:
-    """The run that takes about so many minutes. At least half of them are for training, whatever the rest takes."""
+    """A run of about `minutes`. At least half of that time is training, however long the rest takes."""
     mode, run = settings.mode, settings.run
     batches = mode.batches if isinstance(mode, Cellular) else msgspec.structs.asdict(mode).get("local_steps") or 1
     # Only the cohort shares the cores.
@@ -186,7 +186,7 @@ def planned(
 
 
 def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> Plan:
-    """The plan for so many workers on this machine; without `minutes` no longer than the settings' run.
+    """The plan for `workers` on this machine; without `minutes`, no longer than the settings' run.
 
     Raises:
         UsageError: the data cannot be read, or does not fit the networks.

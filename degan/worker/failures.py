@@ -1,4 +1,4 @@
-"""The errors of a worker that a person can fix, each as one line with its cause and its fix."""
+"""Turns the errors that the user can fix into one line with cause and fix."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from degan.errors import UsageError
 from degan.utils.command_names import resume_option
 from degan.utils.console import as_line
 
-# The fix for an error of the machine, by its number.
+# The fix for an OS error, by errno.
 FIXES = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "make room"),
     **dict.fromkeys((errno.EMFILE, errno.ENFILE), "raise the limit of open files (ulimit -n)"),
@@ -18,16 +18,16 @@ FIXES = {
 
 
 def explain(error: Exception) -> str | None:
-    """The line for an error; None for a defect of degan."""
+    """The line for an error; None for a bug in degan."""
     text = str(error)
     if isinstance(error, UsageError):
         return text
-    # The errors of sockets are for `peers` to explain.
+    # `peers` explains socket errors.
     if isinstance(error, OSError) and (error.filename or not isinstance(error, ConnectionError | TimeoutError)):
         fix = FIXES.get(error.errno or 0, "correct this")
         return f"{as_line(error)}; {fix}, and start the worker again with {resume_option()}"
 
-    # Neither Python nor torch on a CPU has a type for these.
+    # Neither Python nor torch on a CPU has an exception type for these.
     said = text if isinstance(error, RuntimeError) else ""
     if "can't start new thread" in said:
         return "cannot start another thread; start fewer workers, or raise the limit of processes (ulimit -u)"

@@ -22,7 +22,7 @@ from peers.chaos.faults import BEGIN, LASTING, SAVING, VARIABLE, Fault, Faults, 
 from peers.chaos.faulty_bus import inject
 from peers.errors import SetupError
 
-# The first call of a mode with received data: with parameters, with a model or a network, with feedbacks.
+# The learner's methods that first apply received data: parameters, a model or network, and discriminator feedback.
 LOADS = ("load_parameters", "load", "generator_gradient")
 # The gradients that a worker sends, and those of its own discriminator.
 OWN = ("gradients", "feedback", "discriminator_gradient")
@@ -46,7 +46,7 @@ class FaultInjector:
     Args:
         plan: the faults of this worker.
         act: called with a fault that acts on the process.
-        now_s: the computing time of this thread in seconds; waiting does not count.
+        now_s: this thread's CPU time in seconds.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class FaultInjector:
         self._computed_s = self._now_s()
 
     def saving(self, written: Path) -> None:
-        """Inject the faults of a save; called after each file of a checkpoint, before the folder is in its place.
+        """Inject the faults of a save; called after each file of a checkpoint, before its folder is renamed.
 
         Raises:
             OSError: the script asks for a full disk.
@@ -85,7 +85,7 @@ class FaultInjector:
                 self._is_torn = True
             else:
                 self._act(fault)
-        # After the manifest, which has the checksum of the whole file.
+        # Truncate only after the manifest has recorded the checksum of the complete file.
         if self._is_torn and written.name == MANIFEST:
             model = written.with_name(MODEL)
             os.truncate(model, model.stat().st_size // 2)

@@ -1,6 +1,6 @@
-"""`python -m degan.worker.fetch_result`: the final model of a study as a checkpoint, for its leader, who has no data.
+"""`python -m degan.worker.fetch_result`: saves a study's final model for its organiser, who has no data.
 
-`launch.study.report` starts it, because the networks need torch. It only reads at the relay.
+`launch.study.report` starts it, because the networks need torch. It only reads from the relay.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ OFFER_AGAIN = "a site that has finished offers its result again by repeating its
 def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RESULT) -> None:
     """Save the model on which the sites agree in the organiser's folder, as that of worker 0.
 
-    The votes are those of the folder's `sites.json`, so the model belongs to the table beside it. A model that the
-    folder has already stays where the relay has none.
+    The votes come from the folder's `sites.json`, so the model matches the table beside it. If the relay has no model,
+    the folder keeps the one that it has.
 
     Raises:
         UsageError: neither has the model.

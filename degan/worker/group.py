@@ -3,10 +3,10 @@
 | each worker has its own | all have in common |
 | --- | --- |
 | log, exit code, settings, shard | the process, its memory and its pid |
-| networks and random generators | the signals: each is for all of them |
-| connections and their threads | the end: a process that is killed takes all with it |
+| networks and random generators | signals, which apply to all of them |
+| connections and their threads | their fate if the process is killed |
 
-One worker at a time computes (`degan.training.random_generators`), and one thread at a time reads or adds up vectors
+One worker at a time computes (`degan.training.random_generators`), and one thread at a time reads or sums vectors
 (`peers.vectors.turns`), so a machine needs as many processes as it has cores.
 """
 
@@ -64,7 +64,7 @@ class Member:
             self._stream.close()
 
     def end(self) -> None:
-        """Tell the end of a worker that is asked to leave before its first step."""
+        """Report the exit of a worker that was stopped before its first step."""
         if self.thread.is_alive():
             console = Console(stream=self._stream)
             console.adopt(Path(self._job.log).parent)
@@ -77,7 +77,7 @@ def run(jobs: Sequence[Job]) -> int:
     """Run the workers until all have ended, or are asked to leave; returns 0. Must be called from the main thread."""
     TURNS.begin()
     signals = Signals()
-    # A signal has no wait of the main thread to interrupt.
+    # The main thread only polls, so a signal need not interrupt it.
     signals.has_begun = True
     signals.install()
     members = [Member(job, signals) for job in jobs]

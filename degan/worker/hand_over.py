@@ -1,10 +1,10 @@
-"""The hand-over of a run's result at one worker: to the organiser of a study, and to workers that were away at the end.
+"""Passes a run's result to the organiser of a study, and to workers that were absent at the end.
 
-| mode | a worker leaves | a late worker |
+| mode | a worker publishes | a late worker |
 | --- | --- | --- |
 | partial exchange, a graph, rounds | the joint model, and that of the best round | takes both |
 | one_shot | its student | trains its own from the bundles |
-| cellular | its networks, of which the organiser mixes the generators | trains on |
+| cellular | its networks, of which the organiser mixes the generators | continues training |
 
 `degan.runtime.final_model` is the protocol at the nodes, and `degan.worker.fetch_result` the organiser's side.
 """
@@ -39,7 +39,7 @@ from peers.errors import BusError
 
 
 class HandOver:
-    """Only the main thread calls it.
+    """One worker's side of the hand-over. Not thread-safe.
 
     Args:
         home: the worker's folder.
@@ -63,7 +63,7 @@ class HandOver:
     # --- giving -------------------------------------------------------------------------------
 
     def give_final(self, step: int) -> None:
-        """After the last step: leave this worker's part of the result, and its mark."""
+        """After the last step, publish this worker's part of the result and its finish mark."""
         mode, settings = self._mode, self._settings
         if mode.ends_alike:
             saved = mode.state()[0] if outgoing.has_noise(settings) and not settings.has_epsilon else {}
@@ -77,12 +77,12 @@ class HandOver:
                 self._give_own(mode.bus)
 
     def give_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
-        """Leave the model of the best round too, unless it is the final one, and name both in the mark.
+        """Publish the best round's model, unless it is the final one, and name both in the finish mark.
 
         Args:
             step: the last one.
-            is_needed: whether it is left also where another worker with the same model leaves its copy.
-            is_taken: whether the models are those of another worker.
+            is_needed: publish it even if another worker publishes the same model.
+            is_taken: whether the models came from another worker.
         """
         bus, best = self._mode.bus, self._best.choice.best
         if bus is None or not self._mode.ends_alike or best is None or (learner := self._best_learner(step)) is None:
@@ -106,13 +106,13 @@ class HandOver:
             final_model.mark(bus, settings, self._setup.facts, self._models(step, saved), is_taken)
 
     def _give_own(self, bus: Bus) -> None:
-        """In a mode whose sites end with different models."""
+        """Publish this site's model, in a mode whose sites end with different ones."""
         if self._settings.mode.traits.evolves:
             self._give(bus, self._setup.learner, {}, RESULT)
             final_model.mark(bus, self._settings, self._setup.facts)
             return
 
-        # The mark has been there since the bundle.
+        # The finish mark was written with the bundle.
         shape, classes = self._setup.learner.sample_shape, len(self._setup.classes)
         network = student_of(self._settings, self._home, shape, classes)
         if network is not None and student.is_finished(self._settings, self._home):
@@ -126,20 +126,20 @@ class HandOver:
 
     @contextlib.contextmanager
     def _warning_of(self, consequence: str) -> Iterator[None]:
-        """A context in which a node that does not answer is only a warning: the training is safe."""
+        """A context that logs a bus error instead of raising it, because the training is not at risk."""
         try:
             yield
         except BusError as error:
             self._log(f"{error}; {consequence}")
 
     def offer_again(self, bus: Bus, step: int, saved: Arrays, is_taken: bool, take: Callable[[], object]) -> bool:
-        """A finished worker that is started again leaves its models once more; its learner has the final one.
+        """Publish the models again when a finished worker restarts; its learner holds the final one.
 
         Args:
-            take: ends the worker with the others' model, if there is one; called where it has taken a wrong one.
+            take: finishes the worker with the others' model, if any; called if it had taken a different one.
 
         Returns:
-            False where `take` has ended the worker.
+            False if `take` has finished the worker.
         """
         self.take_best(bus, step)
         models = self._models(step, saved)
@@ -171,7 +171,7 @@ class HandOver:
         taken = final_model.take(bus, settings, setup.learner, setup.facts, restore)
         steps = final_model.vote(bus, settings).step or settings.run.steps
         if taken is None and (taken := unmarked_result.take(bus, setup, restore)) and not outgoing.has_noise(settings):
-            # The organiser reads only what this version has left.
+            # The organiser can read only the current format.
             self._give_final(steps, {}, is_needed=True, is_taken=True)
 
         is_new_site = settings.security.study is not None and restore is None
@@ -198,7 +198,7 @@ class HandOver:
         return taken, steps
 
     def take_best(self, bus: Bus, last_step: int) -> None:
-        """Save the best model of the others, if this worker lacks it. Its final checkpoint must be there."""
+        """Fetch and save the best round's model if this worker lacks it. Its final checkpoint must exist."""
         best = self._best.choice.best
         if best is None or best in self._checkpoints.steps() or not outgoing.is_sent(self._settings, BEST):
             return
@@ -209,14 +209,14 @@ class HandOver:
             self._checkpoints.save(setup.checkpoint(best, ({}, {}), is_taken=True))
 
     def mark_taken(self, bus: Bus, step: int) -> None:
-        """After the models that were taken have been saved."""
+        """Write the finish mark, after the fetched models have been saved."""
         with contextlib.suppress(BusError):
             final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(step, {}))
 
     # --- the models ---------------------------------------------------------------------------
 
     def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
-        """The digests for this worker's mark; they count where workers come and go, or may end early."""
+        """The digests for the finish mark; needed only if workers may be absent, or may stop early."""
         is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
         return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
 
@@ -231,7 +231,7 @@ class HandOver:
         return build.build(settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu"))
 
     def _learner_at(self, step: int) -> Learner | None:
-        """Another learner, with the checkpoint of a step; None where this worker does not have that."""
+        """A new learner with the weights of a step's checkpoint; None if this worker lacks it."""
         if step not in self._checkpoints.steps():
             return None
         try:

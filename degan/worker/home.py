@@ -1,4 +1,4 @@
-"""A worker's own folder in the run folder, `wN`: one worker at a time holds it, by its file `pid`."""
+"""A worker's folder `wN` in the run folder. A lock on its file `pid` admits one process at a time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ POLL_S = 0.1
 
 @contextlib.contextmanager
 def held(folder: Path, worker: int, log: Log) -> Iterator[None]:
-    """Make and hold the folder, and log into it. A worker that has written no other file leaves no folder.
+    """Create and lock the folder, and log into it. It is removed again if the worker writes nothing else.
 
     Raises:
         UsageError: the folder cannot be written, or another worker holds it.
@@ -48,7 +48,11 @@ def held(folder: Path, worker: int, log: Log) -> Iterator[None]:
 
 
 def lock(folder: Path, worker: int) -> IO[str]:
-    """The folder's `pid` file with this process's pid, locked while open. Raises UsageError: another one holds it."""
+    """Write this process's pid to the folder's `pid` file, which stays locked while open.
+
+    Raises:
+        UsageError: another process holds the lock.
+    """
     file = hold(folder / "pid")
     if file is None:
         other = (folder / "pid").read_text(encoding="ascii").strip() or "another one"
@@ -62,7 +66,7 @@ def lock(folder: Path, worker: int) -> IO[str]:
 
 
 def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
-    """End the worker that holds a folder: first with SIGTERM, then with SIGKILL. Raises UsageError: it stays."""
+    """End the process that holds a folder, by SIGTERM and then SIGKILL. Raises UsageError if it survives."""
     for ending in (signal.SIGTERM, signal.SIGKILL):
         pid = holder(folder / "pid")
         if pid is None:
@@ -78,7 +82,7 @@ def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
 
 
 def _is_held(folder: Path, pid: int) -> bool:
-    # A process that dies shows no open files a moment before its locks are free.
+    # A dying process shows no open files shortly before its locks are released.
     return holder(folder / "pid") == pid or is_locked(folder / "pid")
 
 

@@ -1,4 +1,4 @@
-"""The workers of `degan.train` in the caller's process: one of them, or all as threads with progress and a report."""
+"""Runs the workers of `degan.train` in the caller's process: a single one, or all as threads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from degan.worker.process.origin import OWN_PROCESS, Origin
 from degan.worker.process.signals import Signals, ThreadSignals
 
 HOST = "127.0.0.1"
-# How many lines of a failed worker's log its error has, unless the worker's own error is longer.
+# The number of log lines quoted in a failed worker's error, unless its own error is longer.
 LAST = 12
 ERROR = "degan.worker: "
 POLL_S = 0.1
@@ -48,7 +48,7 @@ def run_one(settings: Experiment, worker: int, folder: Path, resume: bool) -> No
 
 
 def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
-    """Train all workers as threads, with a Redis that is a thread too.
+    """Train all workers as threads, with an in-process Redis.
 
     Raises:
         UsageError: fakeredis is missing, or the folder is in use.
@@ -84,7 +84,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
 
 
 class _Abandoned(BaseException):
-    """Raised in a worker that has not begun when the run ends, as Ctrl-C is in a worker that is a process."""
+    """Raised in a thread that has not started training when the run ends; the counterpart of Ctrl-C in a process."""
 
 
 class _Thread(threading.Thread):
@@ -100,11 +100,11 @@ class _Thread(threading.Thread):
         self._outcome = ""
 
     def state(self, seen: bool) -> str:
-        """As of a worker that is a process."""
+        """As `launch.local.fleet.Worker.state`."""
         return self._outcome or ("training" if seen else "starting")
 
     def stage(self) -> str:
-        """The worker's last line."""
+        """The worker's last log line."""
         return undated("".join(self._stream.getvalue().splitlines()[-1:])).removeprefix("starting: ")
 
     def run(self) -> None:
@@ -117,7 +117,7 @@ class _Thread(threading.Thread):
             code = _work(self.number, self._file, self._folder, self._resume, origin)
         except _Abandoned:
             raise
-        except BaseException:  # A thread that ends by an exception, `sys.exit` included, ends in silence.
+        except BaseException:  # An uncaught exception, `sys.exit` included, would end the thread silently.
             self._stream.write(traceback.format_exc())
             return self._fail("failed")
         if code:
@@ -127,7 +127,7 @@ class _Thread(threading.Thread):
         self._outcome = "finished"
 
     def abandon(self) -> None:
-        """End a worker that waits for others; else it would hold its folder when a cell runs again."""
+        """End a worker that waits for others. It would otherwise still lock its folder when a notebook cell reruns."""
         if not self._outcome:
             # Python has no other way to interrupt a thread.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.ident or 0), ctypes.py_object(_Abandoned))
@@ -167,19 +167,19 @@ def has_checkpoint(folder: Path, worker: int | None = None) -> bool:
 
 
 def check_trained(folder: Path, worker: int) -> None:
-    """Raise RunError if a worker has saved nothing: each saves at its end, also when it is asked to stop."""
+    """Raise RunError if a worker has no checkpoint; every worker saves at its end, even when it is stopped."""
     if not has_checkpoint(folder, worker):
         raise RunError(f"worker {worker} ended before its first step" + last_lines(folder, worker))
 
 
 def last_lines(folder: Path, *workers: int | str) -> str:
-    """The end of the workers' logs, for the end of an error."""
+    """The tails of the workers' logs, to append to an error."""
     logs = [folder / f"w{worker}" / LOG for worker in workers]
     return "".join(_ending(log.read_text(errors="replace").splitlines()) for log in logs if log.exists())
 
 
 def _ending(lines: Sequence[str]) -> str:
-    """The last lines of a worker; an error of several lines whole, because its first line has the cause."""
+    """The last lines of a worker's log; a multi-line error in full, because its first line has the cause."""
     lines = [undated(line) for line in lines]
     marked = [number for number, line in enumerate(lines) if line.startswith((ERROR, "starting"))]
     is_long_error = bool(marked) and lines[marked[-1]].startswith(ERROR) and marked[-1] < len(lines) - 1
@@ -197,7 +197,7 @@ def file_of(settings: Experiment) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _on_one_redis(settings: Experiment) -> Iterator[Path]:
-    """A Redis in a thread, and the file of the settings with its address."""
+    """Serve a Redis in a thread, and yield a settings file with its address."""
     from launch.local.fake import serving
 
     try:
@@ -213,7 +213,7 @@ def _on_one_redis(settings: Experiment) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _warnings_shown() -> Iterator[None]:
-    """Show each warning about the custom code once; all other lines of threads go to their logs alone."""
+    """Print each warning about user code once. All other lines of the threads go only to their logs."""
     shown: dict[str, logging.LogRecord] = {}
     handler = logging.StreamHandler()
     handler.setLevel(logging.WARNING)
@@ -227,7 +227,7 @@ def _warnings_shown() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _signals_restored() -> Iterator[None]:
-    """Give the process its handlers back that a worker replaces."""
+    """Restore the signal handlers that a worker replaces."""
     names = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP
     before = {name: signal.getsignal(name) for name in names}
     try:

@@ -1,4 +1,4 @@
-"""One incarnation of a worker: set up, hold the folder, run the loop, and turn its end into an exit code."""
+"""One incarnation of a worker: set up, lock the folder, run the loop, and map its outcome to an exit code."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ FEATURES = "model (sha256 of the features)"
 
 @dataclasses.dataclass(frozen=True)
 class Incarnation:
-    """One life of a worker. A process begins another one after its lease has expired.
+    """One attempt of a worker. Its process starts another when the lease expires.
 
     Attributes:
         out: the run folder.
         resume: `latest`, or the folder of a checkpoint; None for a fresh start.
         may_take_over: whether to replace a worker of this number that still runs.
         is_first: whether this is the first incarnation of its process.
-        build, conclude: make the setup and the verdict, where the settings alone do not, as for a script.
+        build, conclude: replace the default setup and verdict, as a script does.
     """
 
     settings: degan.settings.Experiment
@@ -65,7 +65,7 @@ class Incarnation:
         return self.out / f"w{self.worker}"
 
     def next(self) -> Incarnation:
-        """The incarnation after this one. It reads the data anew, which may have changed."""
+        """The next incarnation. It reads the data again, because that may have changed."""
         origin = self.origin._replace(data=None)
         return dataclasses.replace(self, origin=origin, resume="latest", may_take_over=False, is_first=False)
 
@@ -95,15 +95,15 @@ class Incarnation:
         """Train; returns the exit code, or None where the worker must begin another incarnation.
 
         Raises:
-            UsageError, OSError, MemoryError: a person has to fix something; see `degan.worker.failures`.
-            IsolatedError: the worker ends alone.
+            UsageError, OSError, MemoryError: the user must fix something; see `degan.worker.failures`.
+            IsolatedError: the worker has lost all its peers.
         """
         settings, log = self.settings, self.console.log
         setup, faults = self._set_up()
         if settings.data.is_test_only:
             return self._test_only(setup)
         if self.worker == 0:
-            # One worker is enough: the figures are of all.
+            # The guarantee covers all workers, so one records it.
             setup.privacy = at_start(settings, log, releases=releases_of(settings, setup.learner))
         if self.may_take_over:
             home.take_over(self.folder, self.worker, log)
@@ -121,11 +121,11 @@ class Incarnation:
             hides_best=has_noise(settings) or settings.privacy.has_secure_sum,
             unit=settings.unit,
         )
-        # Before anybody is met: the others of a run should not wait for a worker that is refused.
+        # Check before the rendezvous, so that the others do not wait for a worker that is refused.
         steps = self._resumable(checkpoints, setup)
         site = self._private_site(setup)
 
-        # Before the pid is written: a process that reads the pid may send a signal.
+        # Install the handlers before writing the pid, whose reader may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
         reading = contextlib.closing(setup.shard)
         with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
@@ -170,7 +170,7 @@ class Incarnation:
                 with exchange if has_lone_models else contextlib.nullcontext():
                     (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
             if (settings.run.share_verdict or settings.run.cross_test) and not loop.has_left:
-                # The verdict may take hours, so the first report has not waited for it.
+                # The first report did not wait for the verdict, which may take hours.
                 site_report.leave(setup, self.out, step, self.console.warn)
             return 0
 
@@ -214,11 +214,11 @@ class Incarnation:
 
     @contextlib.contextmanager
     def _reporting_failure(self, setup: Setup) -> Iterator[None]:
-        """A context in which the organiser of a study hears of an error that ends this site."""
+        """A context that reports a fatal error of this site to the organiser."""
         try:
             yield
         except (Exception, SystemExit) as error:
-            # A site that was refused may not hold the seat, and one without the relay can tell nobody.
+            # A refused site may not hold the seat, and one that has lost the relay cannot report.
             if self.signals.has_begun and not isinstance(error.__context__, SetupError):
                 site_report.leave(setup, self.out, None, self.console.warn)
             raise
@@ -235,7 +235,7 @@ class Incarnation:
         site_check.check_patients(setup, self.out)
         for line in [*setup.found.lines(), *warnings]:
             self.console.log(line)
-        # A fork has its data from the launcher's preparation, which has looked at the memory for all workers.
+        # For a fork, the launcher's preparation has checked the memory for all workers.
         if self.is_first and self.origin.data is None:
             held_bytes = 4 * sum(setup.learner.sizes.values()) if str(setup.learner.device) == "cpu" else 0
             capacity.check(self.settings, 1, setup.learner.size, held_bytes)
@@ -278,7 +278,7 @@ class Incarnation:
         )
 
     def _after_losing_peers(self, error: PeersError | AwaitedError) -> int | None:
-        """Log what follows from an error of the peers; returns as `live`."""
+        """Log the consequence of a communication error; returns as `live`."""
         is_leaving = self.signals.is_leaving
         may_wait = isinstance(error, BusError | AwaitedError) and self.settings.bus.on_isolation == "wait"
         if isinstance(error, LeaseExpiredError):
@@ -297,7 +297,7 @@ class Incarnation:
         return None
 
     def _resumable(self, checkpoints: Checkpoints, setup: Setup) -> list[int]:
-        """The steps that this worker may resume from, newest last. Raises UsageError: they are of another run."""
+        """The steps that this worker may resume from, newest last. Raises UsageError for another run's checkpoints."""
         settings, log = self.settings, self.console.log
         if self.resume is None:
             if checkpoints.steps():

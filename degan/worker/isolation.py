@@ -1,20 +1,20 @@
 """Isolation: a worker that has lost all of its peers trains alone, which its settings do not ask for.
 
-    the last peer is lost     -> the worker goes on, and logs since which step it is alone
+    the last peer is lost     -> the worker continues, and logs since which step it is alone
     a peer is back            -> the worker logs the steps that it trained alone
     a peer has finished       -> the same: the messages of its last steps have come meanwhile
     `stop`, and nobody is back within connect_timeout_s -> the worker saves a checkpoint and ends with an error
     the last step comes alone -> the worker ends with an error
-    a person ends the worker  -> the worker logs the steps that it trained alone
+    the user stops the worker -> the worker logs the steps that it trained alone
 
 With `on_isolation: wait` the loop begins no step without a peer, so only the step in which the last one is lost is
 trained alone.
 
-Peers that said goodbye are not lost: they have finished, or a person has stopped them. A worker that ends alone says no
+Peers that said goodbye are not lost: they have finished, or the user has stopped them. A worker that ends alone says no
 goodbye, so a peer to which only one direction was cut counts it as lost.
 
-What always holds: while a worker with `stop` is alone, it deletes no checkpoint, because a run can be resumed only from
-a step that all workers have.
+While a worker with `stop` is alone it deletes no checkpoint, because a run can resume only from a step that all workers
+have.
 """
 
 from __future__ import annotations
@@ -31,18 +31,14 @@ class IsolatedError(Exception):
 
 
 class AwaitedError(IsolatedError):
-    """As an IsolatedError; the worker is to go on when the others are back."""
+    """An IsolatedError after which the worker waits for the others and continues."""
 
 
 class Isolation:
-    """The steps that a worker has trained alone. Pure but for the log.
-
-    Args:
-        settings: the experiment.
-        log: called with one line for a person.
+    """Tracks the steps that a worker has trained alone. Its only side effect is the log.
 
     Attributes:
-        alone_steps: how many steps the worker has trained alone in this incarnation.
+        alone_steps: their number in this incarnation.
         must_stop: whether the worker has been alone for as long as its settings allow.
     """
 
@@ -52,7 +48,7 @@ class Isolation:
         self._unit = settings.unit
         self._stops = settings.bus.on_isolation != "go_on"
         self._lost: tuple[int, ...] = ()
-        # The first step alone, and its time; None in company.
+        # The first step alone, and its time; None while a peer is present.
         self._since: int | None = None
         self._since_s = 0.0
         self._step = self.alone_steps = 0
@@ -89,7 +85,7 @@ class Isolation:
         """The end of the run: log the steps that were trained alone.
 
         Args:
-            is_requested: whether a person has asked for this end.
+            is_requested: whether the user has requested the stop.
 
         Raises:
             IsolatedError: the worker is alone, and nobody has asked for its end.

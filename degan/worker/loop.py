@@ -1,9 +1,9 @@
-"""The training loop of one worker: begin, train step by step, and end with a checkpoint.
+"""One worker's training loop, from the rendezvous to the final checkpoint.
 
-The mode trains and talks to the peers, `Stop` says when to end early, and `Monitor` writes what people look at.
+The mode trains and communicates, `Stop` decides on an early end, and `Monitor` records statistics, metrics and images.
 
 At a sync point (an evaluation, a snapshot, a checkpoint, the end) the mode first synchronises the workers' running
-statistics, so that pictures, metrics and checkpoints are of one moment.
+statistics, so that images, metrics and checkpoints describe the same model.
 """
 
 from __future__ import annotations
@@ -49,7 +49,6 @@ class Loop:
         checkpoints: the worker's checkpoints.
         resume_from: steps of usable checkpoints; empty for a fresh start.
         signals: the signals that the process received.
-        log: called with one line for a person.
         before_step: called with the number of each step before it begins.
         report: called with the worker's progress after each step.
         evaluating: returns the context in which each evaluation runs.
@@ -78,22 +77,22 @@ class Loop:
         self._company = CompanyKeeper(setup.settings, mode, home, log)
         self._hand_over = HandOver(setup, mode, checkpoints, self._best, home, log, lambda: self._company.alone_steps)
         self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
-        # The time of steps and synchronisations, over all incarnations. Evaluations and saves are no training.
+        # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
         # Whether the worker has left the run before its end.
         self.has_left = False
-        # Whether it had finished before its data changed, so that nothing is trained on today's data.
+        # Whether the run had finished before its data changed, so that nothing is trained on the new data.
         self.is_outdated = False
 
     def run(self, may_be_late: bool = False) -> int:
         """Train; returns the last step.
 
         Args:
-            may_be_late: whether the others may have done the whole run before this worker's first checkpoint.
+            may_be_late: whether the others may have finished the run before this worker's first checkpoint.
 
         Raises:
             UsageError, peers.errors.PeersError: raised by the mode or the data.
-            IsolatedError: this worker is alone at its end, because it has lost its peers.
+            IsolatedError: the worker has lost all its peers.
         """
         steps, newest = self._settings.run.steps, max(self._resume_from, default=0)
         has_finished = newest >= steps or choice.of_checkpoint(self._newest_values()).ended is not None
@@ -129,7 +128,7 @@ class Loop:
         return step
 
     def _train(self, step: int) -> int:
-        """The steps after `step`; returns the last one."""
+        """Train the steps after `step`; returns the last one."""
         settings, mode, stop, monitor = self._settings, self._mode, self._stop, self._monitor
         steps = settings.run.steps
         periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
@@ -168,12 +167,12 @@ class Loop:
             has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
             self._trained_s += time.monotonic() - began_s
 
-            # Write the statistics, which count the bytes of the synchronisation too.
+            # After the synchronisation, so that the statistics include its bytes.
             if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is Answer.GIVE_UP:
                 monitor.write_line(step, self._trained_s, stop.isolation.alone_steps)
                 self._company.write()
 
-            # Go on, stop with all, or leave now.
+            # Continue, stop together, or leave.
             if (answer := stop.answer(step)) is not Answer.GO_ON:
                 return self._leave(step, answer)
             if step == steps:
@@ -198,11 +197,11 @@ class Loop:
         mode.finish()
         self._hand_over.give_final(step)
         if step < self._settings.run.steps:
-            # The round has been judged, but the last exchange may have changed the model since.
+            # The round was evaluated, but the final exchange may have changed the model since.
             monitor.show_early_end(step)
         else:
             monitor.show(step)
-        # The log names the symptoms of the last evaluation too.
+        # So that the log also warns of symptoms in the last evaluation.
         monitor.note_step(step, {}, mode.company())
         if not self.is_outdated:
             self._save(step)
@@ -211,12 +210,12 @@ class Loop:
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
-    # --- the beginning and an early end -------------------------------------------------------
+    # --- start and early stop -----------------------------------------------------------------
 
     def _begin(self) -> int:
-        """Meet the peers and load the checkpoint that all have; returns its step."""
+        """Meet the peers and load the newest checkpoint that all have; returns its step."""
         if self._newest_values().get("is_taken"):
-            # A run that was extended after its end: the others' final model came without the state of the mode.
+            # The run was extended after its end. A final model taken from a peer lacks the mode's state.
             self._resume_from = self._resume_from[:-1]
 
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
@@ -226,7 +225,7 @@ class Loop:
         self._stop.begin(step)
         self._best.begin(step)
 
-        # Not earlier: a refused attempt must not leave its settings to the next one.
+        # Only after the rendezvous: a refused start must not leave its settings to the next one.
         describe.write_files(self._setup, self._run_folder, self._mode.is_first(), is_start=step == 0)
         if self._setup.privacy is not None:
             has_joined = step not in (self._resume_from or [0])
@@ -235,7 +234,7 @@ class Loop:
 
     def _leave(self, step: int, answer: Answer) -> int:
         """Leave the run before its end, and save."""
-        # A goodbye would tell a peer that still hears this worker that nobody is lost.
+        # After a goodbye, a peer that still receives from this worker would not count it as lost.
         if answer is not Answer.GIVE_UP:
             self._mode.leave(is_together=answer is Answer.STOP_TOGETHER)
         self._save(step)
@@ -244,7 +243,7 @@ class Loop:
         return step
 
     def _drop_step(self, error: LeftError) -> int:
-        """Leave in the middle of a step, of which nothing is saved; returns the step of the newest checkpoint."""
+        """Leave during a step without saving it; returns the step of the newest checkpoint."""
         self._mode.leave(is_together=False)
         self.has_left = True
         step = max(self._checkpoints.steps(), default=0)
@@ -258,8 +257,8 @@ class Loop:
         self._monitor.record(step, metrics)
 
     def _share_cores(self) -> None:
-        """Leave their cores to the other workers of this host, of which more may have come."""
-        # Of several workers in one process, one at a time computes. A script chooses its own threads.
+        """Divide the cores again, because more workers may have started on this host."""
+        # Threads compute one at a time, and a script sets its own thread count.
         if not self._setup.origin.is_thread and not self._settings.is_script:
             self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
 
@@ -281,7 +280,7 @@ class Loop:
             self._log(f"{error}; continuing without it")
 
     def _save_last_round(self) -> None:
-        """Before a worker waits for its Redis: save the newest shared model, which is whole in the middle of a step."""
+        """Before waiting for Redis, save the newest shared model, which is consistent even during a step."""
         if self._settings.bus.on_isolation == "wait" and isinstance(self._mode, HasRounds):
             step = self._mode.hold_last_round()
             if max(self._checkpoints.steps(), default=0) < step < self._settings.run.steps:
@@ -308,7 +307,7 @@ class Loop:
     # --- a worker that was away at the end, or is started again after it -----------------------
 
     def _offer_result(self, bus: Bus, step: int) -> int:
-        """A finished worker meets nobody: it leaves the final model once more."""
+        """Offer the final model again. A finished worker skips the rendezvous."""
         saved, _ = self._load(step)
         is_taken = bool(self._newest_values().get("is_taken"))
         if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._take_result, bus)):
@@ -316,7 +315,7 @@ class Loop:
         return step
 
     def _take_result(self, bus: Bus) -> int | None:
-        """End with the final model of the others; returns its step, or None where they have not finished."""
+        """Finish with the others' final model; returns its step, or None if they have not finished."""
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
         if (found := self._hand_over.take_final(bus, restore)) is None:
             return None

@@ -1,4 +1,4 @@
-"""A worker among peers that come and go: it waits instead of training alone, and records the steps that it shared."""
+"""A worker whose peers may be absent: it waits instead of training alone, and records its attendance."""
 
 from __future__ import annotations
 
@@ -23,15 +23,14 @@ class Serves(Protocol):
     """A mode that other workers can join while this one does not train."""
 
     def serve(self, step: int) -> bool:
-        """After a step: give the state to workers that join; returns whether a peer takes part."""
+        """After a step, send the state to joining workers; returns whether any peer is training."""
 
 
 class CompanyKeeper:
-    """One incarnation's wait for peers, and its `degan.storage.runs.attendance`. Only the main thread calls it.
+    """One incarnation's wait for peers, and its `degan.storage.runs.attendance`. Not thread-safe.
 
     Args:
         home: the worker's folder.
-        log: called with one line for the user.
     """
 
     def __init__(self, settings: Experiment, mode: Mode, home: Path, log: Callable[[str], None]):
@@ -43,11 +42,11 @@ class CompanyKeeper:
 
     @property
     def alone_steps(self) -> int:
-        """How many steps of this worker's model a single worker has trained, as far as it is known here."""
+        """The number of this model's steps that a single worker trained, as far as this worker knows."""
         return max(attendance.size(self._record.alone), self._record.giver_alone_steps)
 
     def begin(self, step: int) -> None:
-        """Training begins after `step`."""
+        """Start recording after `step`."""
         self._record.forget_after(step)
         self._is_changed = True
 
@@ -55,7 +54,7 @@ class CompanyKeeper:
         if self._is_kept and bus is not None:
             self._had_peers = bool(self._mode.company().live)
             if bus.worker in final_model.marks(bus, self._settings):
-                # The run is trained again from its beginning.
+                # The run starts again, so the finish mark is outdated.
                 with contextlib.suppress(BusError):
                     bus.mark_finished(b"", 0)
             self._watch = final_model.Watch(bus, self._settings)
@@ -106,7 +105,7 @@ class CompanyKeeper:
             return
         is_alone = not company.live and not company.has_finished and self._settings.workers > 1
         if is_alone:
-            # A peer that has left since may have had its part in this step.
+            # A peer that has just left may have taken part in this step.
             has_rounds = isinstance(self._mode, HasRounds)
             is_alone = self._mode.stats()["answered"] == 1 if has_rounds else not self._had_peers
         self._had_peers = bool(company.live)

@@ -1,7 +1,7 @@
-"""What a worker shows of its training: statistics, metrics and pictures.
+"""Records a worker's statistics, metrics and sample images.
 
-They go to the run folder, to the trackers, to the worker's node and to the progress line. What always holds: a record
-that cannot be written ends no training.
+They go to the run folder, the trackers, the worker's node and the progress line. A failed write never ends the
+training.
 """
 
 from __future__ import annotations
@@ -43,23 +43,22 @@ from degan.worker.site_details import SiteDetails
 from degan.worker.trackers import Trackers
 from peers.types import Company
 
-# Before the first snapshot a picture comes after this time of training, and again whenever the time has doubled.
+# Until the first snapshot, samples are drawn after this training time, and again whenever it has doubled.
 FIRST_PICTURE_S = 40.0
-# These are not measured before the first step, where they would spend a long time on noise.
+# Skipped at step 0, where they would spend a long time on noise.
 SLOW_METRICS = frozenset({"fd_dinov2", "utility"})
-# So many workers measure the same model on the same test samples.
+# At most this many workers evaluate the same model on the same test samples.
 MOST_REPLICAS = 16
-# The seconds that a mode adds up from its start: waiting for peers, and the main thread's share of the exchange.
+# A mode's cumulative timers: waiting for peers, and the main thread's share of the exchange.
 SPENT = ("wait_s", "exchange_s")
 
 
 class Monitor:
-    """The records of one incarnation. Only the main thread calls it.
+    """The records of one incarnation. Not thread-safe.
 
     Args:
-        best: chooses after each evaluation.
+        best: updates the best round after each evaluation.
         run: the run folder.
-        log: called with one line for a person.
         report: called with the worker's progress after each step.
     """
 
@@ -81,16 +80,16 @@ class Monitor:
         self._trackers: Trackers
         self._is_tracking = False
         self._next_picture_s = FIRST_PICTURE_S
-        # Of the newest evaluation that has one, by its step; the lowest score is the best.
+        # The newest finite score, by step; lower is better.
         self._score: dict[int, float] = {}
         # The newest line of statistics, and the newest metrics by name, for the progress.
         self._line: dict[str, Any] = {}
         self._metrics: dict[str, float] = {}
-        # The step and the seconds at the beginning of the next line, and each loss of the steps since then.
+        # The step and timers at which the next line's interval begins, and the losses since then.
         self._since = 0
         self._since_s: dict[str, float] = {}
         self._losses: dict[str, list[float]] = defaultdict(list)
-        # The seconds of training and of waiting for data, and the samples, before this incarnation's first step.
+        # Training time, time waiting for data, and samples drawn before this incarnation's first step.
         self._began = 0.0, 0.0, 0
         self._has_advised = False
 
@@ -100,7 +99,7 @@ class Monitor:
 
     @contextlib.contextmanager
     def tracking(self, step: int) -> Iterator[None]:
-        """The context of all methods below: the trackers are open, and go on after `step`."""
+        """Open the trackers, continuing after `step`. All methods below need this context."""
         self._trackers = Trackers(self._settings, self._setup.worker, self._run_folder, step, self._log)
         self._is_tracking = True
         try:
@@ -112,12 +111,12 @@ class Monitor:
     # --- statistics ---------------------------------------------------------------------------
 
     def begin_line(self, step: int, trained_s: float) -> None:
-        """The first line of statistics is of the steps after `step`."""
+        """Start the first interval of statistics after `step`."""
         self._since, self._since_s = step, self._seconds(trained_s, self._mode.stats())
         self._began = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: Company) -> None:
-        """Note the losses of a step. An algorithm may have a figure in some steps alone."""
+        """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
         self._report(Moment(step, losses, len(company.live), self._line, self._metrics))
@@ -146,7 +145,7 @@ class Monitor:
         return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in SPENT}
 
     def _advice(self, trained_s: float) -> dict[str, int]:
-        """For a line of statistics, where the data is the bottleneck: the setting that helps. It is logged once."""
+        """The advised `data.num_workers` for a line of statistics, if data loading is the bottleneck. Logs it once."""
         shard, data = self._setup.shard, self._settings.data
         took_s, wait_s, drawn = trained_s - self._began[0], shard.wait_s - self._began[1], shard.drawn - self._began[2]
         workers = advised_workers(wait_s, took_s, drawn / data.batch_size, data.num_workers or 0)
@@ -159,14 +158,14 @@ class Monitor:
         return {"advised_num_workers": workers}
 
     def _tell_node(self, step: int) -> None:
-        """Show the newest records at this worker's node."""
+        """Publish the newest records at this worker's node."""
         if self._mode.bus is not None:
             self._mode.bus.tell(self._details.added_to(self._journal.newest, step))
 
     # --- sync points --------------------------------------------------------------------------
 
     def skip(self, step: int) -> None:
-        """At a sync point of which this worker has no model to show: the others must not wait for its figure."""
+        """At a sync point without a model to evaluate, tell the others not to wait for this worker's metric."""
         if step and self._is_due(step, self._settings.run.evaluate_every):
             self._best.judge(step, None)
 
@@ -202,7 +201,7 @@ class Monitor:
                 self.evaluate(step)
 
     def _has_own_view(self) -> bool:
-        """Whether this worker measures and draws. Of a crowd with one model and one test part, some are enough."""
+        """Whether this worker evaluates and draws. If many share one model and one test part, a few suffice."""
         is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
         return not is_replica or self._setup.worker < MOST_REPLICAS
 
@@ -210,7 +209,7 @@ class Monitor:
         return every > 0 and (step % every == 0 or step == self._settings.run.steps)
 
     def _measure(self, is_candidate: bool) -> tuple[list[Metric], Metric | None]:
-        """The test metrics, and the validation figure if there is one."""
+        """The test metrics, and the validation metric if there is one."""
         learner, evaluator, shard = self._setup.learner, self._setup.evaluator, self._setup.shard
         metrics = []
         if held_out.is_tested(self._settings, self._setup.found):
@@ -220,7 +219,7 @@ class Monitor:
         return metrics, on_validation(metrics)
 
     def evaluate(self, step: int, is_candidate: bool = False) -> None:
-        """Measure the learner, and record its metrics.
+        """Evaluate the model, and record its metrics.
 
         Args:
             is_candidate: whether this step may become the best round.
@@ -261,7 +260,7 @@ class Monitor:
             )
         self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
         self._tell_node(step)
-        # A new map, because another thread reads the old one.
+        # Replace the dict instead of updating it, because the progress thread reads it.
         self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}
 
     def _save_confusion(self, step: int, counts: list[list[int]]) -> None:
@@ -275,10 +274,10 @@ class Monitor:
         """The score for the checkpoint of a step; None where this step has not been evaluated."""
         return self._score.get(step)
 
-    # --- pictures -----------------------------------------------------------------------------
+    # --- images -------------------------------------------------------------------------------
 
     def draw(self, step: int, is_for_run: bool) -> None:
-        """Save a picture of samples in the worker's folder, and one for the whole run in the run folder too."""
+        """Save a grid of samples in the worker's folder; with `is_for_run` also in the run folder."""
         sheet = self._grid()
         if sheet is None:
             return
@@ -289,7 +288,7 @@ class Monitor:
             self._save_picture(self._run_folder / name, sheet)
 
     def _grid(self) -> np.ndarray | None:
-        """The samples as one image; None where they are no images or points."""
+        """The samples as one image; None if they are neither images nor points."""
         learner = self._setup.learner
         if describe.has_class_rows(self._setup) and (generator := conditional(learner)) is not None:
 
@@ -303,7 +302,7 @@ class Monitor:
         return None if samples is None or not is_drawable(samples.shape[1:]) else grid(samples, describe.GRID_COLUMNS)
 
     def draw_early(self, step: int, trained_s: float) -> None:
-        """Let a person see something while the first snapshot is far. The training stays the same to the bit."""
+        """Show samples early if the first snapshot is far off. The training stays bitwise the same."""
         if step >= self._settings.run.snapshot_every or trained_s < self._next_picture_s:
             return
         self._next_picture_s = 2 * trained_s
@@ -312,7 +311,7 @@ class Monitor:
                 self.draw(step, is_for_run=True)
 
     def _save_picture(self, path: Path, sheet: np.ndarray) -> bool:
-        """Returns whether the picture is saved."""
+        """Returns whether the image was saved."""
         try:
             save_png(path, sheet)
         except OSError as error:

@@ -1,7 +1,7 @@
 """`python -m degan.worker.prepare --config FILE`: run once before the workers, to prepare the data and the metrics.
 
-The command downloads the data set if the settings ask for that, looks at every picture of a folder and prints what was
-found. It trains the classifier of the metrics into the cache.
+It downloads the dataset if the settings ask for that, checks every image of a folder, and prints a summary. It also
+trains and caches the classifier that the metrics use.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ DOWNLOADED = ("mnist", "fashion-mnist", "cifar10")
 
 
 def main(argv: list[str]) -> int:
-    """Prepare an experiment; returns 0, or 2 with one line when a person has to fix something."""
+    """Prepare an experiment; returns 0, or 2 after printing a usage error."""
     return console.run("degan", lambda: _prepare(argv))
 
 
@@ -63,12 +63,12 @@ def _prepare(argv: list[str]) -> int:
 def prepare(
     file: str, code: str | None = None, apart: Callable[[Callable[[], object]], object] = lambda work: work()
 ) -> tuple[degan.settings.Experiment, list[DataSet]]:
-    """Prepare an experiment whose workers all run on this host; what was found, and the stages, go to standard output.
+    """Prepare an experiment whose workers all run on this host, and print the data's summary and the stages.
 
     Args:
         file: the experiment file.
-        code: a file of own networks and data.
-        apart: called with work that trains: that of the classifier of the metrics, and of a person's own algorithm.
+        code: the file with custom networks and data.
+        apart: runs work that trains or starts threads; the fork server runs it in a child process.
 
     Returns:
         The settings, and the data: one for each worker where `data.root` is a list, else one for all.
@@ -88,7 +88,7 @@ def prepare(
         # The hub's client has threads, which no fork of this process may inherit.
         for name in pretrained.needed_by(settings):
             apart(functools.partial(pretrained.load, name))
-        # With DINOv2 nothing is measured at the start, so the first picture need not wait for the classifier.
+        # With DINOv2 step 0 is not evaluated, so the first samples need not wait for the classifier.
         for worker, data in enumerate(sites):
             if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
                 apart(functools.partial(classifier.obtain, data.source))
@@ -127,7 +127,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         if run is not None:
             checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
             for step in checkpoints.steps()[-1:]:
-                # A worker passes over a damaged checkpoint.
+                # A worker skips a damaged checkpoint.
                 with contextlib.suppress(DamagedError):
                     values = checkpoints.values(step)
                     check_same_data(step, values, data.found, log.show, data.history, data.changes, settings.unit)
@@ -165,7 +165,7 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
 
 
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
-    """Try the user's functions on the first worker's device, as a worker does that is no fork."""
+    """Try the user's functions on the first worker's device, as a worker in a new process would."""
     if settings.data.is_test_only:
         return
     device = pick_device(settings.device, 0)

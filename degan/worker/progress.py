@@ -1,8 +1,7 @@
-"""The progress of a run for the person who looks on: a line every ten seconds, and a bar on a terminal.
+"""Shows a worker's progress: a log line every ten seconds, and a bar on a terminal.
 
-The loop notes each step, which costs it an addition of the losses. A thread of its own makes the lines, so a slow
-terminal stops no training, and a long evaluation or a long wait is shown too. The thread also warns of each symptom,
-once in an incarnation.
+The loop only accumulates each step's losses. A separate thread formats the output, so a slow terminal does not block
+training, and a long evaluation or wait is still shown. The thread also warns of each symptom once per incarnation.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from degan.worker.console import Console
 
 LINE_S = 10.0
 DRAW_S = 1.0
-# The values of a line of statistics that tell of the peers, and their names in a progress line.
+# The statistics about peers, and their names in a progress line.
 SHOWN = {"staleness_max": "staleness", "void_rounds": "void rounds"}
 
 
@@ -44,7 +43,7 @@ class Moment(NamedTuple):
 
 
 class Watch:
-    """Follows the records of one worker for symptoms."""
+    """Checks one worker's records for symptoms."""
 
     def __init__(self, settings: Experiment):
         self._settings = settings
@@ -81,7 +80,7 @@ class Progress:
 
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
         self._console, self._now = console, now
-        # On a sparse graph only few workers are peers, so the most that were here stand for all.
+        # On a sparse graph few workers are peers, so the highest number seen stands for the total.
         self._steps, self._peers = settings.run.steps, 0
         self._unit = settings.unit
         self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
@@ -102,7 +101,6 @@ class Progress:
         self._thread = threading.Thread(target=self._run, name="degan-progress", daemon=True)
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def note(self, moment: Moment) -> None:
@@ -186,7 +184,7 @@ class Progress:
             fields["stage"] = "evaluating"
         elif step > last and at_s > last_s:
             fields["steps_per_s"] = (step - last) / (at_s - last_s)
-            # Over the whole incarnation, because evaluations and waits come again.
+            # Averaged over the incarnation, because evaluations and waits recur.
             fields["left_s"] = (self._steps - step) * (at_s - first_s) / (step - first)
         elif self._stage:
             fields["stage"] = self._stage
@@ -208,7 +206,7 @@ def metric_fields(values: dict[str, float]) -> dict[str, Any]:
         for name, parts in names.items()
         if not parts.is_floor and not metrics.is_custom(name)
     }
-    # Apart, because a user's name may be that of any other field.
+    # Nested, because a custom metric's name may equal that of another field.
     if custom := {metrics.plain(name): values[name] for name in metrics.shown(values) if metrics.is_custom(name)}:
         fields["custom_metrics"] = custom
     if (name := metrics.deciding(values)) and not metrics.is_custom(name):
@@ -232,7 +230,7 @@ def _metric_text(fields: dict[str, Any]) -> str:
     return f"{part}{kind.word} {fields[parts.family]:.4g}" + (f" ({remark})" if remark else "")
 
 
-# Figures of the training batches that have the name of a test metric.
+# Metrics of the training batches that share a name with a test metric.
 OF_TRAINING = {"accuracy": "train accuracy", "rmse": "train RMSE"}
 
 

@@ -1,4 +1,4 @@
-"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON`: the settings that fit, as JSON.
+"""`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON`: suitable settings, as JSON.
 
 `launch new` calls it, because the launcher loads no torch. Photos with classes get the recipe of the experiment `blood`
 (docs/together.md), and others that of `photos` (docs/gans.md); these pages have the measurements behind each choice.
@@ -38,15 +38,15 @@ from degan.worker.duration import Machine
 from degan.worker.setup import check_fit
 
 SIZES = 32, 64, 128, 256
-# With so many cores for each worker, 64 pixels are about as quick as 32 on one.
+# With this many cores per worker, 64 pixels are about as fast as 32 on one core.
 MANY_CORES = 4
-# Below so many images the networks may memorise them.
+# With fewer images the networks may memorise them.
 FEW = 1000
-# The median class needs so many images for a conditional GAN, and a class with fewer is named.
+# A conditional GAN needs this many images in the median class; a smaller class gets a warning.
 LEAST_OF_CLASS = 5
 # With fewer images of a class at each site, the mixture of lone generators was ahead of joint training.
 FEW_AT_A_SITE = 20
-# What photos looked like from so many batches on.
+# The observed quality of generated photos, by the number of batches.
 STAGES = {0: "colours and rough shapes", 1000: "barely recognisable objects", 3000: "recognisable objects"}
 STAGES_WITH_CLASSES = {
     0: "blurred images with the colours of their class",
@@ -61,8 +61,8 @@ MOST_DECLARED = 100
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 LEAST_SIGNAL = {"classifier": 60, "generator": 120}
 
-# Frozen features tell flat colours from any generator's at once, so the heads win and nothing is learnt. With classes
-# this DCGAN draws one picture for each.
+# Frozen features separate flat colours from generated ones at once, so a projected discriminator wins and the generator
+# does not learn. With class conditioning this DCGAN collapses to one image per class.
 DRAWINGS: dict[str, Any] = {
     "conditional": False,
     "regularisation": {"spectral_norm": True},
@@ -79,7 +79,7 @@ LOOKED_AT = 64
 
 
 def are_drawings(source: Source) -> bool:
-    """Whether the pictures are mostly flat colour; some from all over the source decide."""
+    """Whether the images are mostly flat colour, judged by evenly spaced samples."""
     pictures = source.take(np.linspace(0, len(source) - 1, LOOKED_AT).astype(np.int64))
     is_flat = pictures.diff(dim=3).abs().amax(dim=1) <= LEVEL
     return float(is_flat.float().mean()) > FLAT
@@ -149,7 +149,7 @@ def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
     declared: dict[str, Any] = {"channels": found.channels}
     if 1 < len(found.classes) <= MOST_DECLARED:
         declared["classes"] = list(found.classes)
-    # A range that follows from the bit depth is each site's own affair.
+    # Each site derives a standard range from its own bit depth, so only other ranges are declared.
     ranges = [(one.low, one.high) for one in dataset.scales.values() if not one.is_usual]
     if window := dataset.ct_window or (ranges[0] if len(ranges) == len(dataset.scales) == 1 else None):
         declared["window"] = [int(value) if value.is_integer() else value for value in map(float, window)]
@@ -218,7 +218,7 @@ def recipe(
 
 
 def _side(found: Found) -> float:
-    """Between the smallest and the largest image, so that one thumbnail does not decide."""
+    """The geometric mean of the smallest and the largest image's side, so that one thumbnail does not decide."""
     return math.sqrt(min(found.sizes[0]) * min(found.sizes[-1]))
 
 

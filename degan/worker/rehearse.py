@@ -1,4 +1,4 @@
-"""The rehearsal of a person's own algorithm before there is a worker, so that a mistake is shown once."""
+"""Tries a custom algorithm before any worker starts, so that an error is shown only once."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from degan.runtime.driver import place_of
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 
-# After this time a person is told where the algorithm is: it may be in a loop without an end.
+# After this time the algorithm's current line is printed, because it may be in an infinite loop.
 SLOW_S = 10.0
 
 
 def rehearse(settings: Experiment, learner: Learner, slow_s: float = SLOW_S) -> None:
-    """Take some steps of the algorithm alone; what it does is printed.
+    """Run a few steps of the algorithm without peers, and print what it does.
 
     Raises:
         UsageError: the algorithm fails, or does not fit its settings.

@@ -14,7 +14,7 @@ WIDTH = 100
 
 
 class Section(NamedTuple):
-    """The findings of one place: a node, or this host (which has no workers of its own in the table)."""
+    """The findings of one node, or of this host, whose `workers` is empty."""
 
     node: str
     workers: tuple[int, ...]

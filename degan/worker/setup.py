@@ -1,4 +1,4 @@
-"""The setup of one worker, from the settings: data, shard, networks, evaluator."""
+"""Builds one worker's data, shard, learner and evaluator from the settings."""
 
 from __future__ import annotations
 
@@ -61,17 +61,17 @@ from degan.worker.process.origin import OWN_PROCESS, Origin
 
 log = logging.getLogger(__name__)
 
-# Weights of own networks by which the workers see that they start alike.
+# The number of leading weights by which workers check that custom networks are initialised alike.
 COMPARED = 1000
 
 
 class DataSet(NamedTuple):
-    """The data of one reading.
+    """One reading of the dataset.
 
     Attributes:
-        found: the record of what was found.
+        found: the dataset's summary.
         source: the training part; the test part of a worker that only tests.
-        generators: the random generators in the process, where it has run own code.
+        generators: the process's random generators, if it has run user code.
         history, changes, valid: as of `degan.data.data_set.DataSet`.
     """
 
@@ -95,7 +95,7 @@ def read(settings: Experiment) -> DataSet:
 
 
 def check_fit(settings: Experiment, source: Source) -> int:
-    """Check the mode, the shard of each worker, and that the networks fit the data; returns their trained values.
+    """Check the mode, each worker's shard, and that the networks fit the data; returns their parameter count.
 
     Raises:
         UsageError: one of the workers could not train with this data.
@@ -126,16 +126,16 @@ def learner_of(
 
 @dataclass
 class Setup:
-    """The setup of one worker.
+    """A worker's data, learner and evaluator.
 
     Attributes:
-        counts: for each worker the number of its samples of each class; empty where this is unknown here.
+        counts: each worker's samples per class; empty for a worker whose data is on another host.
         facts: values other than settings on which all workers must agree.
-        found: what is in the data.
+        found: the dataset's summary.
         sample_reals: k training samples for reals.png, float32 (k, *sample_shape); equal where the data is equal. None
-            for samples that have no picture, such as ratings.
-        origin: the things that the worker gets from its process.
-        privacy: the record of what the noise guarantees, where this worker writes it.
+            for samples that cannot be drawn, such as ratings.
+        origin: what the worker inherits from its process.
+        privacy: the privacy guarantee, if this worker is the one that records it.
         generators: those of `DataSet` that this worker seeds; None where it seeds none.
         history, changes: as of `degan.data.data_set.DataSet`.
     """
@@ -167,8 +167,7 @@ class Setup:
         """
         device = pick_device(settings.device, settings.place_on_host(worker))
         log.info("starting: reading the data")
-        # The threads of a process have one dataset of a person. It may keep a file open, and the file's position is
-        # everybody's, so one thread at a time reads.
+        # Threads share one custom dataset, which may hold an open file with a shared position, so they read it in turn.
         in_turn = origin.is_thread and settings.data.name == "own"
         with seeded(settings.seed) if in_turn else contextlib.nullcontext():
             found, source, generators, history, changes, valid = origin.data or read(settings)
@@ -177,7 +176,7 @@ class Setup:
         parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
         _check_classes(settings, source, parts)
         trains = not settings.data.is_test_only
-        # With a known order of batches a resume would repeat an update, in a sum with other sites.
+        # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
         order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
         shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size)
         if trains and len(shard) < settings.data.batch_size:
@@ -192,11 +191,11 @@ class Setup:
         learner.samples = len(shard)
         evaluator = evaluator_of(settings, inception, device, source, valid, generators or ())
         if trains and origin.data is None:
-            # For a fork the launcher has done this.
+            # The fork server has already run this check.
             with seeded(settings.seed):
                 check_task(learner, shard, evaluator)
         shared_classes = class_weights.shared_classes(learner, settings, source)
-        # Dropout draws from torch's global generator, and own code may draw from any.
+        # Dropout uses torch's global generator, and user code may use any.
         seed = spawn_seed(settings.seed, "global", worker)
         if origin.is_thread:
             generator = OwnGenerator(seed, device)
@@ -206,10 +205,10 @@ class Setup:
         else:
             torch.manual_seed(seed)
         if origin.is_thread and origin.data is None:
-            # The threads of a person's program draw from the program's own generators, in turn.
+            # Threads in the user's program take turns on that program's own generators.
             generators = None
         else:
-            # Not in the middle of another thread's batch, which draws from the same generators.
+            # The lock prevents reseeding during another thread's batch, which uses the same generators.
             with TURN:
                 seed_libraries(seed, generators)
         shard.reader = Loader(settings, worker, source, device, generators or ())
@@ -246,7 +245,7 @@ class Setup:
 
     @property
     def peer_info(self) -> dict[str, Any]:
-        """The facts about this worker's shard that its peers need."""
+        """The shard's size and class counts, for the peers."""
         return {"samples": len(self.shard), "histogram": self.counts[self.worker]}
 
     def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
@@ -274,16 +273,16 @@ class Setup:
         return Checkpoint(step, model, optimiser, more, degan.settings.agreed(self.settings), saved_once)
 
     def begin_step(self, step: int) -> None:
-        """Before each step: follow the schedule of the learning rates."""
+        """Apply the learning-rate schedule before a step."""
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
-        """Before the loop: take the function that writes a step's metrics; only a script measures by itself."""
+        """Receive the function that records a step's metrics. Only a script's setup uses it."""
 
     def finish(self, step: int | None) -> None:
-        """After the loop, which has ended with the final model of this step, or has been left; here nothing follows."""
+        """A hook after the loop; `step` is that of the final model, or None if the worker left early."""
 
     def _has_the_samples_of(self, checkpoint: Checkpoint) -> bool:
         before = checkpoint.agreed.get(SEATS, self.settings.workers)
@@ -299,13 +298,13 @@ class Setup:
             counters = checkpoint.values["counters"]
             model = checkpoint.completed(next(iter(self.learner.modules.values())))
             learner_state.load(self.learner, model, checkpoint.optimiser, counters)
-            # With another number of workers this one has other samples, and begins them anew.
+            # After a change of the data or the number of workers, the shard has other samples and a new order.
             if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
                 self.shard.continue_after(checkpoint.values["data"])
             elif self._has_the_samples_of(checkpoint):
                 self.shard.load_state(checkpoint.values["data"])
             if self.generators is not None:
-                # torch's generator goes on where it was; the others would repeat the numbers of the first steps.
+                # The checkpoint restores torch's generator; the others would repeat the first steps' numbers.
                 seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
                 with TURN:
                     seed_libraries(seed, self.generators)
@@ -327,14 +326,14 @@ def _has_own_networks(settings: Experiment) -> bool:
 
 
 def _data_facts(settings: Experiment, found: Found, source: Source, classes: Sequence[str]) -> dict[str, Any]:
-    """What the data of all workers must have in common. Where it can differ, the value names the setting that helps."""
+    """What the data of all workers must have in common. A value that may differ names the setting that fixes it."""
     names = list(classes)
     digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
     if not isinstance(settings.data.split, Own):
         shown = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"
         return {"data (classes)": shown, "data (samples)": len(source), "data (digest)": found.digest}
 
-    # The names of a site's folders stay at the site: they may be those of patients.
+    # Folder names stay at the site, because they may be patients' names.
     facts = {
         "data (classes)": f"{len(names)} of sha256 {digest[:16]} (declare them in data.classes)",
         "data (channels)": f"{found.channels} (declare them in data.channels)",
@@ -354,7 +353,7 @@ def _facts(
         facts["model (init_from)"] = initial_weights.digest(learner)
     facts |= user_code.facts()
     if _has_own_networks(settings):
-        # Own networks may start with other weights on each host. Rounding is no difference.
+        # Custom networks may be initialised differently on each host. Rounding errors are ignored.
         first = learner.parameters((0, min(learner.size, COMPARED)))
         facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
         facts |= learner.untrained_facts()

@@ -1,4 +1,4 @@
-"""The report that a site leaves at the relay for the leader of its study, after it has left the other sites."""
+"""The report that a site leaves at the relay for the organiser, after it has left the other sites."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from peers.errors import PeersError
 
 
 def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
-    """Leave the report, if this run sends one. The training is safe, so a failure is only a warning.
+    """Send the report, if this run sends one. The model is saved, so a failure is only a warning.
 
     Args:
         step: of the site's model; None where an error has ended the site.
@@ -50,7 +50,7 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
             # This seat has trained in another folder, and that report describes the model.
             return
         report = _report(setup, run, step)
-        # The figures are those of the weights at hand, whatever the mark says.
+        # The metrics belong to the current weights, even if the finish mark names others.
         has_model = marked is not None and final_model.BOARD in marked.models
         models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
         models = {**marked.models, **models} if marked is not None and has_model else models
@@ -93,6 +93,6 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
 
 
 def _tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
-    """Only those that were made beside the present model, on the present data."""
+    """The stored tests, if they were made with the current model and data."""
     tests = model_tests.read(home, setup.found.digest)
     return tests if tests and tests[0].weights == final_model.weights_digest(setup.settings, setup.learner) else []

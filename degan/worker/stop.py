@@ -1,15 +1,15 @@
-"""The one answer to the question whether a worker goes on after a step.
+"""Decides whether a worker continues after a step.
 
 | what has happened | answer |
 | --- | --- |
-| nothing | go on |
-| SIGUSR2, or `launch stop` at this worker's node | go on; the workers agree on a last step |
+| nothing | continue |
+| SIGUSR2, or `launch stop` at this worker's node | continue; the workers agree on a last step |
 | the agreed last step is done, whichever worker asked for it | stop together |
 | Ctrl-C, SIGTERM, SIGHUP, SIGUSR1 | leave |
-| in a study: SIGUSR2, or `launch stop` | leave; the leader of the study stops it by asking every site |
+| in a study: SIGUSR2, or `launch stop` | leave; the organiser stops a study by asking every site |
 | all peers are lost for longer than the settings allow (`degan.worker.isolation`) | give up |
 
-What always holds: a lower row overrules a higher one, and the run's own last step is never a stop.
+A lower row overrides a higher one, and the run's last step is never a stop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from peers.types import Company
 
 
 class Answer(enum.Enum):
-    """The answer after a step; the value of a stop has its words for the log."""
+    """The decision after a step; each value is its wording in the log."""
 
     GO_ON = ""
     STOP_TOGETHER = "together with the others"
@@ -34,11 +34,11 @@ class Answer(enum.Enum):
 
 
 class Stop:
-    """Decides on the end of one incarnation. Only the main thread calls it.
+    """Decides when one incarnation ends. Not thread-safe.
 
     Attributes:
         isolation: the steps that this worker has trained alone.
-        is_agreed: whether all workers stop after the newest step. They synchronise first, a worker that leaves too.
+        is_agreed: whether all workers stop after the newest step. All synchronise first, even one that leaves.
     """
 
     def __init__(self, settings: Experiment, mode: Mode, signals: Signals | ThreadSignals, log: Callable[[str], None]):
@@ -49,7 +49,7 @@ class Stop:
         self._has_asked_peers = False
 
     def begin(self, step: int) -> None:
-        """Training begins after `step`, and a signal waits for the end of a step."""
+        """Start after `step`. From now on a signal takes effect at the end of a step."""
         self._signals.has_begun = True
         self.is_agreed = step < self._steps and self._mode.is_stopping(step)
 
@@ -68,7 +68,7 @@ class Stop:
         return self._signals.is_leaving or self._is_asked
 
     def ask_peers(self, step: int) -> None:
-        """Between two steps: where a person wants all to stop, ask the peers for a last step after `step`."""
+        """Between steps: if the user wants all workers to stop, agree on a last step after `step`."""
         if self._is_asked and not self._is_site and not self._has_asked_peers:
             self._mode.ask_to_stop(step)
             self._has_asked_peers = True
@@ -89,6 +89,6 @@ class Stop:
         return Answer.STOP_TOGETHER if self.is_agreed else Answer.GO_ON
 
     def end(self, step: int) -> None:
-        """Judge the end after `step`. Raises IsolatedError: this worker is alone, and nobody has asked for its end."""
+        """Check the end after `step`. Raises IsolatedError if the worker is alone and no stop was requested."""
         is_requested = step < self._steps and (self.is_agreed or self.is_requested)
         self.isolation.end(is_requested)

@@ -1,14 +1,14 @@
-"""A run's figures and pictures in TensorBoard, Weights & Biases or MLflow, beside the run folder's own files.
+"""Logs a run's metrics and images to TensorBoard, Weights & Biases or MLflow, in addition to the run folder.
 
     run: {log: [tensorboard, wandb, mlflow]}
 
-| tracker | where | to look at it |
+| tracker | where | to view it |
 | --- | --- | --- |
 | tensorboard | RUN/wN/tensorboard | `tensorboard --logdir RUN` |
 | wandb | RUN/wN/wandb, offline | `wandb sync RUN/wN/wandb/offline-run-*` |
 | mlflow | RUN/wN/mlflow.db | `mlflow ui --backend-store-uri sqlite:///RUN/wN/mlflow.db` |
 
-A metric has its name on disk, and the tracker is told its word and its direction once. Nothing leaves the machine.
+A metric keeps its stored name, and the tracker gets its label and direction once. Nothing leaves the machine.
 A tracker that fails is left out from then on, and the training continues.
 """
 
@@ -34,7 +34,7 @@ DATABASE = "mlflow.db"
 
 
 class Tracker(Protocol):
-    """A place for figures."""
+    """A backend for metrics and images."""
 
     def describe(self, name: str, kind: metrics.Kind) -> None: ...
 
@@ -56,11 +56,8 @@ class Trackers:
     """All trackers of a worker.
 
     Args:
-        settings: of the run.
-        worker: its number.
         run: the run folder.
-        step: the worker goes on after this one.
-        log: called with one line for a person.
+        step: training continues after this step.
     """
 
     def __init__(self, settings: Experiment, worker: int, run: Path, step: int, log: Callable[[str], None]):
@@ -72,7 +69,7 @@ class Trackers:
                 self._trackers[name] = _KINDS[name](settings, worker, run, step)
 
     def figures(self, step: int, values: Mapping[str, object]) -> None:
-        """Note all finite numbers among the values."""
+        """Log all finite numbers among the values."""
         if not self._trackers:
             return
         finite = numbers({key: value for key, value in values.items() if key != "step"})
@@ -85,7 +82,7 @@ class Trackers:
                     tracker.describe(_tag(metric), metrics.kind_of(metric))
 
     def picture(self, step: int, path: Path) -> None:
-        """Note a PNG file."""
+        """Log a PNG file."""
         for name, tracker in list(self._trackers.items()):
             with self._guarded(name):
                 tracker.picture(step, path)
@@ -100,13 +97,13 @@ class Trackers:
     def _guarded(self, name: str) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # A tracker raises what it likes, and no figure is worth a run.
+        except Exception as error:  # A tracker may raise anything, and must never end a run.
             self._trackers.pop(name, None)
             self._log(f"run.log: {name} fails ({type(error).__name__}: {error}); continuing without it")
 
 
 def _tag(name: str) -> str:
-    """A figure's name in a tracker; of a user's metric only with the characters that all trackers take."""
+    """A metric's name in a tracker; a custom one is reduced to the characters that all trackers accept."""
     if not metrics.is_custom(name):
         return name
     word = metrics.plain(name)

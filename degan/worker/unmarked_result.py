@@ -1,6 +1,6 @@
 """The final model that a site of degan 0.1 has left at the relay, for an upgraded site that was away at the end.
 
-Those sites left no mark, and their fingerprint has the facts about the data in an earlier form.
+Those sites wrote no finish mark, and their fingerprint describes the data in an earlier format.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from peers.wire.header import VERSION
 
 
 def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_model.Taken | None:
-    """As `degan.runtime.final_model.take`; None too in a study that this version has made."""
+    """As `degan.runtime.final_model.take`; always None in a study that a later version created."""
     if not (setup.settings.security.study or "").startswith(STORED_STUDY):
         return None
 

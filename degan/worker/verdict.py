@@ -1,6 +1,6 @@
-"""The last thing that a worker does with `run.baseline`: compute its verdict, write it, and say it.
+"""A worker's last task with `run.baseline`: compute, save and log its verdict.
 
-The worker has saved its model and left its peers by then, so that nobody waits for it, however long this takes.
+By then the worker has saved its model and left its peers, so the training never waits for this.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _StoppedError(Exception):
 
 
 def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
-    """After the loop has ended at `step`. The training is safe, so a failure here is a warning and no error."""
+    """Compute the verdict after the last step. The model is saved, so a failure is only a warning."""
     settings, home = setup.settings, run / f"w{setup.worker}"
     if not settings.run.has_verdict or step < choice.last_step(run, settings.run.steps):
         return
@@ -70,7 +70,7 @@ def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None
     learner, evaluator = setup.learner, setup.evaluator
     if reason := baseline.why_not(setup.settings, len(setup.classes), learner.sample_shape):
         return Verdict(step=step, why_not=reason)
-    # Forks and threads have the data of one reading; other workers may each have their own.
+    # Forks and threads share one reading of the data; separate processes may each have their own.
     if held_out.has_one_shard(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
         return Verdict(step=step, why_not=held_out.ONE_SHARD)
 

@@ -1,10 +1,10 @@
-"""The cores of a host, shared by the workers of a run that were started there by hand.
+"""Divides a host's cores among the workers of a run that were started there by hand.
 
-torch takes all cores for each process. Workers that all do so on one host nearly stand still: the threads of a step
-wait for each other, and some of them have no core. So a worker takes its share, once it knows who else is there.
+By default torch uses all cores in each process. Several such workers nearly stall, because a step's threads wait for
+each other while some have no core. So each worker takes its share once it knows its peers.
 
-What always holds: a worker only ever takes fewer threads. A sum of another number of threads has other last bits, and
-without slack a run repeats bit by bit, also where a worker is killed and comes back.
+A worker's thread count only ever decreases. A sum over a different number of threads rounds differently, and with slack
+0 a run must be bitwise reproducible, even if a worker is killed and returns.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import torch
 
 from peers.vectors.pool import POOL
 
-# A person who sets one of these has decided; the launcher sets them too.
+# If the user or the launcher sets one of these, it is respected.
 VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
 # Decoding and summing are bound by the memory's bandwidth, which a few cores use up.
 MOST_POOL_THREADS = 4
@@ -28,7 +28,6 @@ class Cores:
     """The threads of this worker's computations. Must be used on the thread that computes.
 
     Args:
-        log: called with one line for a person.
         environment: of this process.
         pool_threads: `bus.threads`; None for `default_pool_threads`.
     """
@@ -68,7 +67,7 @@ def usable_cores(cgroups: Path = CGROUPS, own: Path = Path("/proc/self/cgroup"))
 
 
 def _quotas(cgroups: Path, own: Path) -> list[int]:
-    """The cores of each quota on the CPU time of this process, rounded up."""
+    """Each cgroup CPU quota of this process, in cores, rounded up."""
     try:
         lines = own.read_text(encoding="utf-8").splitlines()
     except OSError:

@@ -13,18 +13,18 @@ codes. Messages are JSON objects:
 
 A call is a worker. Several calls of one process are threads (`degan.worker.group`).
 
-What always holds:
+Invariants:
 
-* The server has no thread beside its main thread, and has never run a backward pass: after a fork neither of OpenMP's
-  threads nor of autograd's would anything be left but their locks. So a fork trains the classifier of the metrics.
+* The server has only its main thread, and never runs a backward pass: a fork would inherit the locks of OpenMP's and
+  autograd's threads without the threads. So the metrics' classifier is trained in a fork.
 * A fork dies with the server, and the server dies with the launcher, also after `kill -9`.
 * A fork shares nothing that changes: it has its own session, log, signals, random generators and positions in open
-  files. Memory that nobody writes to (the libraries, the data) is there once.
-* Where a person's own code has made something that no fork can use, such as CUDA's context, each worker is a new
-  process in the place of a fork (`degan.utils.forking`).
+  files. Memory that is never written (libraries, data) is shared.
+* If user code has created something that cannot be forked, such as a CUDA context, each worker is a new process
+  instead (`degan.utils.forking`).
 
-The standard library's forkserver cannot take its place. After `kill -9` it leaves a folder with its socket. It loads
-once for the life of a program, which may train with other data next. And it imports that program's main file anew.
+The standard library's forkserver does not fit. After `kill -9` it leaves its socket's folder behind. It loads once per
+program, which may train on other data next. And it imports the program's main file again.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from degan.utils.forking import descriptors, fork, in_fork, why_not_forked
 
 
 class Call(NamedTuple):
-    """A call of a worker.
+    """A request to start one worker.
 
     Attributes:
         id: names the call in the answers.
@@ -58,17 +58,17 @@ class Call(NamedTuple):
 
 
 PREPARATION = 0
-# Between two looks for forks that have ended; not every Python has pidfds, which would wake the server.
+# The poll interval for exited forks; not every Python has pidfds, which could wake the server.
 POLL_S = 0.02
-# Tells the client the exit code of a call whose process goes on.
+# Reports the exit code of a call whose process continues.
 Tell = Callable[[Call, int], None]
 
 
 def serve(connection: Connection, run: Callable[[Sequence[Call], Tell], int], is_apart: bool = False) -> None:
-    """Fork the processes that the client asks for, and tell of their ends, until the client closes the connection.
+    """Fork the requested processes and report their exits, until the client closes the connection.
 
     Args:
-        run: called in each fork with its calls; returns the exit code of those that `Tell` has not told of.
+        run: called in each fork with its calls; returns the exit code of those that it has not reported itself.
         is_apart: whether each call gets a process of its own, also where the client asks for fewer processes.
     """
     # The calls of each process, by its pid.
@@ -107,9 +107,9 @@ def serve(connection: Connection, run: Callable[[Sequence[Call], Tell], int], is
 
 
 def _pass(gate: tuple[int, int]) -> None:
-    """Wait until all processes of a message are there: the first ones would take the cores from the server.
+    """Wait until all processes of a request are forked; the first ones would otherwise starve the server.
 
-    The gate is a pipe into which nobody writes; it is open when the server and each fork have closed their end.
+    The gate is a pipe that nobody writes to. It opens when the server and every fork have closed the write end.
     """
     reader, writer = gate
     os.close(writer)
@@ -118,7 +118,7 @@ def _pass(gate: tuple[int, int]) -> None:
 
 
 def _send(connection: Connection, **message: int) -> None:
-    # A short message is written at once, so those of several processes do not mix.
+    # A short message is written atomically, so those of several processes do not interleave.
     connection.send_bytes(json.dumps(message).encode())
 
 
@@ -133,7 +133,7 @@ def _write_to(log: str) -> None:
 
 
 def main(argv: list[str]) -> int:
-    """Prepare an experiment and fork its workers; returns 0, or 2 with one line when a person has to fix something."""
+    """Prepare an experiment and fork its workers; returns 0, or 2 after printing a usage error."""
     return console.run("degan", lambda: _serve_run(argv))
 
 
@@ -143,7 +143,7 @@ def _serve_run(argv: list[str]) -> int:
     parser.add_argument("--config", required=True, metavar="FILE")
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
     words = parser.parse_args(argv)
-    # Own code may ask whether there is a GPU. By default torch begins to use CUDA for the answer, and no fork could.
+    # User code may ask whether there is a GPU. By default torch initialises CUDA to answer, which breaks forks.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     import torch
 
@@ -161,7 +161,7 @@ def _serve_run(argv: list[str]) -> int:
     before = descriptors()
 
     def apart(work: Callable[[], object]) -> None:
-        """Do work that trains in a fork, or here where there will be none."""
+        """Run work that trains in a fork; in this process if the workers will not be forks."""
         if words.code and why_not_forked(before):
             work()
         else:
@@ -192,7 +192,7 @@ def _serve_run(argv: list[str]) -> int:
             return work(calls[0])
         return group.run([group.Job(c.log, partial(work, c), partial(tell, c)) for c in calls])
 
-    # The collector would write to each object, and so copy its memory.
+    # The garbage collector would write to every object, and so copy its page in each fork.
     gc.freeze()
     connection = Connection(words.descriptor)
     _send(connection, id=PREPARATION, code=0)

@@ -1,4 +1,4 @@
-"""The things that a worker gets from its process, which may be a fork, and may have other workers too."""
+"""What a worker inherits from its process, which may be a fork and may host other workers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from degan.worker.process.signals import ThreadSignals
 
 
 class Origin(NamedTuple):
-    """The things that a worker gets from its process.
+    """What a worker inherits from its process.
 
     Attributes:
         command_line: the command that starts this worker, for its record.
@@ -34,5 +34,5 @@ class Origin(NamedTuple):
         return self.signals is not None
 
 
-# A process for this worker alone, which has loaded nothing yet.
+# A dedicated process that has loaded nothing yet.
 OWN_PROCESS = Origin()

@@ -8,15 +8,15 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-# A dropped connection sends SIGHUP more than once: from the terminal, and from the shell that ends.
+# A dropped connection sends SIGHUP more than once: from the terminal, and from the exiting shell.
 HANGUP_S = 1.0
 
 
 class Signals:
     """The requests to the process: leave alone (Ctrl-C, SIGTERM, SIGHUP, SIGUSR1) or stop all together (SIGUSR2).
 
-    The first signal lets the step end; a second one ends the process at once. A SIGHUP right after the first signal is
-    of the same hang-up, and no second request. Before the first step there is nothing to save, so a request to leave
+    The first signal lets the step finish; a second one kills the process. A SIGHUP right after the first signal belongs
+    to the same hang-up, and does not count. Before the first step there is nothing to save, so a request to leave
     interrupts any wait.
 
     Args:
@@ -40,14 +40,14 @@ class Signals:
             if not hasattr(signal, name):
                 continue
             number = getattr(signal, name)
-            # Under nohup SIGHUP is ignored, and in a batch job SIGTERM and SIGUSR1: they stay so.
+            # Signals that are ignored stay ignored: SIGHUP under nohup, SIGTERM and SIGUSR1 in a batch job.
             if name == "SIGINT" or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._leave)
         if hasattr(signal, "SIGUSR2"):
             signal.signal(signal.SIGUSR2, self._leave_gently if is_site else self._stop)
 
     def _leave(self, number: int, frame: Any) -> None:
-        # A second signal's handler may run inside any call, so there is none between reading and setting the flag.
+        # A second signal's handler may run during any call, so no call lies between reading and setting the flag.
         now_s = self._now()
         if self.is_leaving:
             may_be_echo = self._was_gentle or number == getattr(signal, "SIGHUP", None)
