@@ -23,7 +23,7 @@ import numpy as np
 
 from degan.data import history, lineage
 from degan.data.data_set import DataSet
-from degan.data.pool import Pool, Reader
+from degan.data.pool import Reader, SamplePool
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 
@@ -52,7 +52,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     """The dataset whose test part is `data.fold`. Raises UsageError: it is unreadable, or has too few patients."""
     assert data.folds is not None and data.fold is not None
     given = read(data)
-    pool = Pool.of_training_part(given, data) if given.is_test_given else Pool.of_all_parts(read, data)
+    pool = SamplePool.of_training_part(given, data) if given.is_test_given else SamplePool.of_all_parts(read, data)
     patients, digests = _numbered_by_content(pool, joins_copies=not data.is_private)
 
     before = history.of_run(data)
@@ -95,7 +95,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     return dataclasses.replace(whole, warnings=warnings, in_folds=int(is_free.sum()))
 
 
-def _numbered_by_content(pool: Pool, joins_copies: bool) -> tuple[np.ndarray, list[bytes]]:
+def _numbered_by_content(pool: SamplePool, joins_copies: bool) -> tuple[np.ndarray, list[bytes]]:
     """Each sample's patient, numbered in the order of the patients' digests; and these digests."""
     patients = pool.patients(joins_copies and not pool.is_random)
     contents = list(map(str, range(len(patients)))) if pool.is_random else pool.contents

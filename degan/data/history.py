@@ -215,7 +215,8 @@ def continued(before: History | None, now: History, matches: Matches) -> tuple[H
     if before.digests[-1] == now.digests[-1] and before.classes == now.classes:
         return msgspec.structs.replace(now, digests=before.digests, removed=before.removed), ""
 
-    pairs, present = list(zip(matches.entries, now.entries, strict=True)), set(before.entries)
+    pairs = list(zip(matches.entries, now.entries, strict=True))
+    present = set(before.entries)
     kept = [(old, new) for old, new in pairs if old is not None and old in present]
     added = [new for old, new in pairs if old not in present]
     tested = sum(new.is_test for new in added)
@@ -258,7 +259,8 @@ def _home(folder: str, data: Data) -> Path | None:
     """The folder of the worker that has read this data: `folder`, or the one in it that fits best."""
     if not folder:
         return None
-    path, is_own = Path(folder), isinstance(data.split, Own)
+    path = Path(folder)
+    is_own = isinstance(data.split, Own)
     # A worker that joins a run on a shared dataset has the parts of the others.
     if re.fullmatch("w[0-9]+", path.name) and not is_own and not _has_trained(path):
         path = path.parent

@@ -23,7 +23,7 @@ _PROBES = 16
 
 
 @dataclasses.dataclass(frozen=True)
-class Pool:
+class SamplePool:
     """The training part of one reading.
 
     Attributes:
@@ -37,14 +37,14 @@ class Pool:
     is_random: bool
 
     @classmethod
-    def of_all_parts(cls, read: Reader, data: Data) -> Pool:
+    def of_all_parts(cls, read: Reader, data: Data) -> SamplePool:
         """Pool the training, validation and test parts of a site's data. Raises UsageError as `read` does."""
         values = msgspec.structs.asdict(data)
         values.update(external=True)
         return cls.of_training_part(read(RunData(**values)), data)
 
     @classmethod
-    def of_training_part(cls, whole: DataSet, data: Data) -> Pool:
+    def of_training_part(cls, whole: DataSet, data: Data) -> SamplePool:
         source, record = whole.read("train"), whole.history
         if record is not None:
             entries = [entry for entry in record.entries if not entry.is_test]

@@ -230,7 +230,8 @@ def _ration(wanted: np.ndarray, supply: int) -> np.ndarray:
         given[np.argsort(-wanted, kind="stable")[:supply]] = 1
         return given
     # One for each, the rest by largest remainder. All numbers are integers, so the result is the same on every machine.
-    more, left = wanted - first, supply - first.sum()
+    more = wanted - first
+    left = supply - first.sum()
     given = first + more * left // more.sum()
     given[np.argsort(-(more * left % more.sum()), kind="stable")[: supply - given.sum()]] += 1
     return np.asarray(given)

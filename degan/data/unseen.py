@@ -17,7 +17,7 @@ from degan.data import history, lineage
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.history import History
-from degan.data.pool import Pool, Reader
+from degan.data.pool import Reader, SamplePool
 from degan.errors import DataError
 from degan.settings.schema.data import Data, RunData
 
@@ -33,7 +33,7 @@ _DECLARE = "if the model has never seen this site's data, list the site in run.t
 def as_test_part(read: Reader, data: Data) -> DataSet:
     """The dataset with an empty training part. Raises UsageError: it is unreadable, or no sample is known to be new."""
     assert isinstance(data, RunData)
-    pool = Pool.of_all_parts(read, data)
+    pool = SamplePool.of_all_parts(read, data)
     runs = lineage.of_initial_weights(data)
     if not data.is_outside and not any(_is_recognised(pool, one, data) for one in runs.histories):
         runs = lineage.Lineage([*runs.histories, *lineage.of_listed_runs(data).histories])
@@ -71,7 +71,7 @@ def _of_other_workers(home: Path) -> list[set[str]]:
     return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.of_home, others) if one]
 
 
-def _is_recognised(pool: Pool, earlier: History, data: Data) -> bool:
+def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
     """Whether a worker of an earlier run has read this site's data."""
     if pool.record is None:
         return False
@@ -83,7 +83,7 @@ def _is_recognised(pool: Pool, earlier: History, data: Data) -> bool:
     return found >= _LEAST_RECOGNISED * len(entries) and not pool.has_rare_randomness()
 
 
-def _check_recognised(pool: Pool, runs: lineage.Lineage, data: Data) -> None:
+def _check_recognised(pool: SamplePool, runs: lineage.Lineage, data: Data) -> None:
     if pool.record is None:
         raise DataError(
             "init_from: degan cannot tell which samples this model was trained on, because the items of your dataset "

@@ -73,7 +73,8 @@ def train(
         of_run = min(math.ceil(batch * step / batches), settings.run.steps)
         return share(settings.optimiser, of_run, settings.run.steps)
 
-    learner, due = fresh(), _validated(batches, step, settings.run.evaluate_every)
+    learner = fresh()
+    due = _validated(batches, step, settings.run.evaluate_every)
     due |= {0} if settings.init_from else set()
     best_batches = _fit(settings, worker, learner, shard, rate, due, evaluator.validate, progress)
     return Alone(learner.modules[CLASSIFIER], batches, best_batches)
@@ -180,7 +181,8 @@ class _Best:
     """Keeps a learner's weights at its best validation metric; the later ones on a tie."""
 
     def __init__(self, learner: TaskLearner, validate: Validate):
-        self._learner, self._validate = learner, validate
+        self._learner = learner
+        self._validate = validate
         self._cost = math.inf
         self.batches: int | None = None
         self.bring_back: Callable[[], None] = lambda: None
@@ -189,4 +191,6 @@ class _Best:
         metric = self._learner.measure(self._validate)
         cost = None if metric is None else score([metric])
         if cost is not None and math.isfinite(cost) and cost <= self._cost:
-            self._cost, self.batches, self.bring_back = cost, batches, self._learner.put_aside()
+            self._cost = cost
+            self.batches = batches
+            self.bring_back = self._learner.put_aside()

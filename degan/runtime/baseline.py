@@ -86,7 +86,8 @@ class Judge:
         """Raises DataError: the data cannot be read."""
         if not len(evaluator.test):
             return self._none(NO_TEST)
-        alone, together = [], []
+        alone = []
+        together = []
         for seed in range(SEEDS):
             self.progress(seed / SEEDS)
             network = evaluator.together(self.shard, generator, seed)
@@ -214,7 +215,8 @@ class Judge:
         self, models: dict[str, nn.Module], batches: int, valid: Cases, evaluator: TaskEvaluator, device: torch.device
     ) -> Iterator[tuple[str, nn.Module]]:
         """The candidates for the personal model, other than the lone and the joint one."""
-        lone, joint = models[ALONE].state_dict(), models[personal.JOINT].state_dict()
+        lone = models[ALONE].state_dict()
+        joint = models[personal.JOINT].state_dict()
         tuned = alone_training.learner_with(self.settings, evaluator, device, joint)
         validate = functools.partial(evaluator.validate, cases=valid)
         try:
@@ -257,14 +259,16 @@ class Judge:
 
     def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
         """The verdict from whether each case was classified correctly, bool `(seeds, n)`."""
-        labels, names = cases.labels, cases.source.classes
+        labels = cases.labels
+        names = cases.source.classes
         trained, tested = (np.bincount(some, minlength=len(names)).tolist() for some in (self.shard.labels, labels))
         accuracies = [
             [None if math.isnan(value) else value for value in measures.mean_by_class(side.mean(0), labels, len(names))]
             for side in (alone, together)
         ]
 
-        is_own, own = self.shard.holds(len(names))[labels], None
+        is_own = self.shard.holds(len(names))[labels]
+        own = None
         if is_own.any() and not is_own.all():
             own = of_accuracies(alone[:, is_own], together[:, is_own], cases.patients[is_own])
         unseen = None

@@ -40,7 +40,7 @@ BOARD = provenance.RESULT
 # How long the mark of a study's site lasts.
 STUDY_MARK_S = 10 * 365 * 86_400
 # The poll interval for the marks.
-LOOK_S = 1.0
+POLL_S = 1.0
 # The medoid is computed from at most this many models, on about this many values of each vector.
 MOST_OFFERS, COMPARED = 15, 2**16
 # What a state from another machine may raise.
@@ -75,7 +75,7 @@ class Left(NamedTuple):
     posted: Posted
 
 
-class Offer(NamedTuple):
+class OfferedModel(NamedTuple):
     """A model on a board, with the digest of the weights that have arrived."""
 
     worker: int
@@ -157,7 +157,8 @@ def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
 def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
     """The seats that have finished this experiment before the seats or another free setting changed."""
     found = provenance.read_marks(settings, bus.finished()).values()
-    experiment, seats = provenance.experiment_of(settings), provenance.seats_of(settings)
+    experiment = provenance.experiment_of(settings)
+    seats = provenance.seats_of(settings)
     earlier = {one.seat for one in _provenances(one for one in found if not one.fits) if one.experiment == experiment}
     return [seat for seat in seats if seat in earlier]
 
@@ -237,13 +238,15 @@ def reoffer(
     bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], models: Mapping[str, Model]
 ) -> Reoffer:
     """Compare a finished worker's `models_of` with what the nodes have."""
-    mine, before = models.get(BOARD), own_provenance(bus, settings)
+    mine = models.get(BOARD)
+    before = own_provenance(bus, settings)
     if mine is None:
         return Reoffer(bus.worker not in marks(bus, settings), False)
     if before is not None and not before.is_taken and before.models.get(BOARD, mine) != mine:
         return Reoffer(False, False, "the final checkpoint differs from the model with which this worker finished")
 
-    found, layout = _fitting(bus, settings), _layout(settings, learner, facts)
+    found = _fitting(bus, settings)
+    layout = _layout(settings, learner, facts)
     alike = {
         slot: one.incarnation
         for slot, one in sorted(found.items(), key=lambda item: item[0] != bus.worker)
@@ -285,7 +288,8 @@ def take(
     if not settings.security.study and _is_training(bus):
         return None
 
-    found, layout = _fitting(bus, settings), _layout(settings, learner, facts)
+    found = _fitting(bus, settings)
+    layout = _layout(settings, learner, facts)
     givers = {slot: one.incarnation for slot, one in found.items()}
     if not attendance.is_kept(settings):
         # These workers delete no marks, so those of an earlier run must not vote.
@@ -298,7 +302,7 @@ def take(
         others = [one for worker, one in seated.items() if worker != bus.worker]
         votes = provenance.agreed_model(_provenances(others), board) if others else votes
 
-    def read(slot: int) -> Offer | None:
+    def read(slot: int) -> OfferedModel | None:
         return next(_offers(bus, settings, {slot: givers[slot]}, layout, board), None)
 
     offer = _chosen(settings, found, votes, read, board)
@@ -319,7 +323,7 @@ def take_from(
     return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
 
 
-def _load(offer: Offer, learner: Learner, prepare: Callable[[], object] | None) -> Taken | None:
+def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] | None) -> Taken | None:
     try:
         if prepare is not None:
             prepare()
@@ -331,7 +335,7 @@ def _load(offer: Offer, learner: Learner, prepare: Callable[[], object] | None) 
 
 def _offers(
     bus: Bus, settings: Experiment, givers: Mapping[int, str], layout: WholeVectors, board: str
-) -> Iterator[Offer]:
+) -> Iterator[OfferedModel]:
     """The intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in givers.items():
         try:
@@ -343,15 +347,15 @@ def _offers(
             yield offer
 
 
-def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> Offer:
+def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
     """Raises one of `MALFORMED`."""
     counters = {name: int(count) for name, count in values["counters"].items()}
-    return Offer(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
+    return OfferedModel(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
 
 
 def _chosen(
-    settings: Experiment, found: Mapping[int, Mark], votes: Vote, read: Callable[[int], Offer | None], board: str
-) -> Offer | None:
+    settings: Experiment, found: Mapping[int, Mark], votes: Vote, read: Callable[[int], OfferedModel | None], board: str
+) -> OfferedModel | None:
     """The offer that the vote accepts; of several different ones the medoid.
 
     Args:
@@ -372,7 +376,8 @@ def _chosen(
         if votes.agreed is not None:
             return candidate
         if named is None or candidate.weights == named.weights:
-            offer, sketches[slot] = candidate, _sketch(candidate.vectors)
+            offer = candidate
+            sketches[slot] = _sketch(candidate.vectors)
     if offer is None:
         return None
 
@@ -398,7 +403,8 @@ def _sketch(vectors: Vectors) -> np.ndarray:
 
 def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
     """By slot, the marks of this experiment, also those from before a change of the seats."""
-    ours, found = provenance.experiment_of(settings), provenance.read_marks(settings, bus.finished())
+    ours = provenance.experiment_of(settings)
+    found = provenance.read_marks(settings, bus.finished())
     return {slot: one for slot, one in found.items() if one.provenance and one.provenance.experiment == ours}
 
 
@@ -411,11 +417,12 @@ def rebuild(
         BusError: the relay does not answer.
         MessageError: all models are damaged, of other networks, or of an earlier version that sent no form.
     """
-    found, errors = of_experiment(bus, settings), list[Exception]()
+    found = of_experiment(bus, settings)
+    errors = list[Exception]()
     learners: dict[Form, Learner] = {}
     forms: dict[int, Form] = {}
 
-    def read(slot: int) -> Offer | None:
+    def read(slot: int) -> OfferedModel | None:
         try:
             if (left := left_on(bus, slot, found[slot].incarnation, board)) is None:
                 return None
@@ -479,11 +486,12 @@ class Watch:
     """
 
     def __init__(self, bus: Bus, settings: Experiment):
-        self._bus, self._settings = bus, settings
+        self._bus = bus
+        self._settings = settings
         self._is_site = settings.security.study is not None
         self._is_on = attendance.is_kept(settings)
-        self._marks = self._look() if self._is_on else {}
-        self._next_look_s = 0.0
+        self._marks = self._finished() if self._is_on else {}
+        self._next_poll_s = 0.0
 
     def __call__(self) -> Collection[int]:
         """The sites that have finished the study, without which it must not start again.
@@ -495,12 +503,12 @@ class Watch:
         if self._is_site and self._bus.is_asked_to_stop:
             raise StopRequestedError("the organiser has stopped the study")
 
-        if self._is_on and time.monotonic() >= self._next_look_s:
-            for worker, _ in self._look().items() - self._marks.items():
+        if self._is_on and time.monotonic() >= self._next_poll_s:
+            for worker, _ in self._finished().items() - self._marks.items():
                 raise LeaseExpiredError(f"worker {worker} has finished the run")
-            self._next_look_s = time.monotonic() + LOOK_S
+            self._next_poll_s = time.monotonic() + POLL_S
         return self._marks.keys() if self._is_site else ()
 
-    def _look(self) -> dict[int, str]:
+    def _finished(self) -> dict[int, str]:
         found = _seated(self._settings, _fitting(self._bus, self._settings))
         return {worker: one.incarnation for worker, one in found.items() if worker < self._settings.workers}

@@ -90,11 +90,13 @@ def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
     """
     if not settings.deals_samples or isinstance(settings.data.split, Iid | All) or not len(cases):
         return cases
-    source, people = shard.source, cases.source.people
+    source = shard.source
+    people = cases.source.people
     if isinstance(settings.data.split, People) and people is not None:
         return Cases(cases.source, cases.numbers[np.isin(people[cases.numbers], shard.groups)])
 
-    classes, labels = len(source.classes), cases.labels
+    classes = len(source.classes)
+    labels = cases.labels
     shares = np.bincount(shard.labels, minlength=classes) / np.bincount(source.labels, minlength=classes).clip(1)
     wanted = np.round(np.bincount(labels, minlength=classes) * shares / shares.max()).astype(int)
     places = np.concatenate([np.flatnonzero(labels == label)[:count] for label, count in enumerate(wanted)])

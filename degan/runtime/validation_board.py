@@ -33,7 +33,7 @@ FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
 KEPT_S = 600.0
 
 
-class Post(msgspec.Struct, frozen=True):
+class ValidationPost(msgspec.Struct, frozen=True):
     """What a worker knows of the round after `step`.
 
     Attributes:
@@ -57,10 +57,13 @@ class ValidationBoard:
     """
 
     def __init__(self, bus: Bus, settings: Experiment, log: Callable[[str], None], is_stopped: Callable[[], bool]):
-        self._bus, self._settings, self._log, self._is_stopped = bus, settings, log, is_stopped
+        self._bus = bus
+        self._settings = settings
+        self._log = log
+        self._is_stopped = is_stopped
         self._layout = layout_of(fingerprint(between_workers(settings)), {})
         self._posts = itertools.count()
-        self._posted: Post | None = None
+        self._posted: ValidationPost | None = None
         # The boards of an earlier run of the same name may still be there.
         self._met: dict[int, str] = {}
         # With these settings every worker has a board, or is about to.
@@ -69,7 +72,7 @@ class ValidationBoard:
     def begin(self, step: int, choice: Choice, has_figures: bool) -> None:
         """Let the others wait for this worker from the round after `step` on. Raises BusError."""
         if has_figures or self._are_all_in:
-            self._post(Post(step, choice, heard=frozenset([self._bus.worker])))
+            self._post(ValidationPost(step, choice, heard=frozenset([self._bus.worker])))
             for peer, is_live in self._peers().items():
                 self._read(peer, is_live)
 
@@ -78,8 +81,9 @@ class ValidationBoard:
         if self._posted is None and (self._settings.deals_samples or not self._has_anybody_posted()):
             return choice
 
-        mine = Post(step, choice, [figure] if figure else [], frozenset([self._bus.worker]))
-        deadline, poll_s = time.monotonic() + self._settings.bus.stall_timeout_s, FIRST_POLL_S
+        mine = ValidationPost(step, choice, [figure] if figure else [], frozenset([self._bus.worker]))
+        deadline = time.monotonic() + self._settings.bus.stall_timeout_s
+        poll_s = FIRST_POLL_S
         while True:
             mine = self._merged(mine)
             missing = mine.awaited - mine.heard
@@ -114,9 +118,11 @@ class ValidationBoard:
     def _has_anybody_posted(self) -> bool:
         return any(self._read(peer, is_live) for peer, is_live in self._peers().items())
 
-    def _merged(self, mine: Post) -> Post:
+    def _merged(self, mine: ValidationPost) -> ValidationPost:
         """This worker's post merged with those of its peers."""
-        figures, heard, awaited = {one.worker: one for one in mine.figures}, set(mine.heard), set(mine.awaited)
+        figures = {one.worker: one for one in mine.figures}
+        heard = set(mine.heard)
+        awaited = set(mine.awaited)
         choice = mine.choice
         # The leases first: a worker posts before it ends.
         for peer, is_live in self._peers().items():
@@ -133,7 +139,7 @@ class ValidationBoard:
             if choice.step >= mine.step:
                 break
         seats = frozenset(range(self._settings.workers))
-        return Post(mine.step, choice, list(figures.values()), seats & heard, seats & awaited)
+        return ValidationPost(mine.step, choice, list(figures.values()), seats & heard, seats & awaited)
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
@@ -147,17 +153,17 @@ class ValidationBoard:
                 }
         return found
 
-    def _read(self, peer: int, is_live: bool) -> Post | None:
+    def _read(self, peer: int, is_live: bool) -> ValidationPost | None:
         """A peer's newest post. Of a peer that is gone, only that of an incarnation that this worker has met."""
         try:
             incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
             self._met[peer] = incarnation
             found = incarnation and fetch_state(self._bus, self._layout, peer, Sought(incarnation, 0, None, VALIDATION))
-            return msgspec.msgpack.decode(found[1]["post"], type=Post) if found else None
+            return msgspec.msgpack.decode(found[1]["post"], type=ValidationPost) if found else None
         except (BusError, MessageError, msgspec.MsgspecError, KeyError, TypeError):
             return None
 
-    def _post(self, post: Post) -> None:
+    def _post(self, post: ValidationPost) -> None:
         if post != self._posted:
             fields = {"post": msgspec.msgpack.encode(post)}
             post_state(self._bus, self._layout, VALIDATION, next(self._posts), {}, fields, kept=2)

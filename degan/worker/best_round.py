@@ -48,8 +48,10 @@ class BestRound:
         log: Callable[[str], None],
         is_stopped: Callable[[], bool],
     ):
-        self._setup, self._settings = setup, setup.settings
-        self._home, self._log = home, log
+        self._setup = setup
+        self._settings = setup.settings
+        self._home = home
+        self._log = log
         is_common = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
         self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_common and mode.bus else None
         self._curve: dict[int, float] = {}
@@ -66,7 +68,8 @@ class BestRound:
 
     def judge(self, step: int, metric: Metric | None) -> None:
         """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
-        figure, before = None, self.choice
+        figure = None
+        before = self.choice
         if metric is not None and isinstance(metric.value, float):
             kind = kind_of(metric.name)
             before = msgspec.structs.replace(before, metric=kind.word, better=kind.better)
@@ -97,7 +100,8 @@ class BestRound:
 
     def end(self) -> None:
         """Log the best round after the last step."""
-        choice, unit = self.choice, self._settings.unit
+        choice = self.choice
+        unit = self._settings.unit
         if self._board is not None:
             self._board.end()
         if choice.ended:

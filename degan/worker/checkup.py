@@ -181,7 +181,8 @@ def _checkpoint_bytes(learner: Learner) -> int:
 
 def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes: int) -> Finding:
     """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
-    run, kept = settings.run, 0
+    run = settings.run
+    kept = 0
     if settings.checkpoint_every:
         # The best checkpoint stays beside the newest ones.
         kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)

@@ -32,7 +32,8 @@ class _Screen(logging.Handler):
         super().__init__(LEVELS["event" if is_quiet else "stage"])
         self.json_lines = JsonLines()
         self.is_log = False
-        self._is_json, self._own_stream = is_json, stream
+        self._is_json = is_json
+        self._own_stream = stream
         self._bar: Live | None = None
 
     @property

@@ -41,7 +41,8 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
     Args:
         is_start: the worker is at step 0.
     """
-    settings, home = setup.settings, run / f"w{setup.worker}"
+    settings = setup.settings
+    home = run / f"w{setup.worker}"
     if setup.origin.settings is None:
         write_whole(run / FILE, degan.settings.dump(settings))
     if settings.mode.is_own:

@@ -78,7 +78,8 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
     some = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MOST_SAMPLES)]
     shard = Shard(source, some, settings.seed, 0, size)
     learner.adapt_to(shard)
-    batch, whole = shard.next_batch(), (0, learner.size)
+    batch = shard.next_batch()
+    whole = (0, learner.size)
     if settings.optimiser.accumulate > 1:
         batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
 

@@ -75,7 +75,8 @@ class Machine(NamedTuple):
 
     def seconds_of(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
         """The median time of a function on one worker's threads. The function must synchronise the device."""
-        threads, times_s = torch.get_num_threads(), []
+        threads = torch.get_num_threads()
+        times_s = []
         torch.set_num_threads(max(1, int(self.cores)))
         try:
             for _ in range(calls):
@@ -120,14 +121,16 @@ def of_discriminant(one_image_s: float, training: int, held_out: int, machine: M
 
 def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
     """Time the networks, and the slow metrics. Raises UsageError: the networks do not fit; WeightsError."""
-    size, run = settings.data.batch_size, settings.run
+    size = settings.data.batch_size
+    run = settings.run
     regularisation = msgspec.structs.replace(settings.regularisation, warm_start=0)
     learner = build.of_source(
         msgspec.structs.replace(settings, regularisation=regularisation), source, 0, machine.device
     )
     shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
     learner.adapt_to(shard)
-    batch, whole = shard.next_batch(), (0, learner.size)
+    batch = shard.next_batch()
+    whole = (0, learner.size)
 
     def step() -> None:
         gradient, losses = learner.gradients(whole, batch)
@@ -137,19 +140,24 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
     # The first step prepares the kernels.
     step()
     batch_s = machine.seconds_of(step)
-    sample_s, samples = DRAWING * batch_s / size, run.evaluate_samples or LEAST
-    evaluation_s, once_s, shared_s = samples * sample_s, START_S, 0.0
+    sample_s = DRAWING * batch_s / size
+    samples = run.evaluate_samples or LEAST
+    evaluation_s = samples * sample_s
+    once_s = START_S
+    shared_s = 0.0
     if "utility" in run.metrics:
         training_s = machine.seconds_of(lambda: utility.train(batch.samples, batch.labels, len(source.classes)), 1)
         evaluation_s += training_s + LEAST * sample_s
         once_s += SEEDS * (2 * training_s + LEAST * sample_s) if run.has_verdict else training_s
     if "fd_dinov2" in run.metrics:
-        network, images = Dinov2(machine.device), batch.samples[:4]
+        network = Dinov2(machine.device)
+        images = batch.samples[:4]
         features_s = machine.seconds_of(lambda: network.features(images)) / len(images)
         evaluation_s += samples * features_s
         shared_s = features_s * min(1.2 * len(source), dinov2_metrics.TRAINING + 2 * dinov2_metrics.HELD_OUT)
     elif settings.classifier is None and run.evaluate_every:
-        judge, some = classifier.Classifier(source.sample_shape, len(source.classes)), batch.samples.cpu()
+        judge = classifier.Classifier(source.sample_shape, len(source.classes))
+        some = batch.samples.cpu()
         shared_s = machine.seconds_of(lambda: judge(some).sum().backward()) / size * classifier.samples_to_train(source)
     slowdown = machine.slowdown
     return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)
@@ -159,7 +167,8 @@ def planned(
     settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
 ) -> Plan:
     """A run of about `minutes`. At least half of that time is training, however long the rest takes."""
-    mode, run = settings.mode, settings.run
+    mode = settings.mode
+    run = settings.run
     batches = mode.batches if isinstance(mode, Cellular) else msgspec.structs.asdict(mode).get("local_steps") or 1
     # Only the cohort shares the cores.
     busy = max(mode.fraction, 1 / machine.slowdown) if isinstance(mode, Federated) else 1.0
@@ -191,7 +200,8 @@ def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> 
     Raises:
         UsageError: the data cannot be read, or does not fit the networks.
     """
-    machine, whole = Machine.for_workers(workers), dataset(settings.data)
+    machine = Machine.for_workers(workers)
+    whole = dataset(settings.data)
     source = whole.read("train")
     if isinstance(settings.classifier, Pretrained):
         held_out = len(whole.read("test")) + len(whole.valid or ())

@@ -87,7 +87,8 @@ class EvaluatingSite:
                 return self._test_given(bus) if settings.run.evaluate_only else self._test_final(bus, lease, stored)
 
     def _test_given(self, bus: Bus | None) -> int:
-        setup, step = self.setup, self.setup.settings.run.steps
+        setup = self.setup
+        step = self.setup.settings.run.steps
         describe.write_files(setup, self.run, is_first=setup.worker == 0)
         self._save(step)
         tests = [self._measured(setup.learner, "given", step)]
@@ -99,7 +100,8 @@ class EvaluatingSite:
     def _test_final(self, bus: Bus, lease: LeaseKeeper, stored: int | None) -> int:
         self.console.log("this site only tests; waiting for the final model")
         step = self._await_final(bus, lease, stored)
-        setup, tests = self.setup, []
+        setup = self.setup
+        tests = []
         describe.write_files(setup, self.run, is_first=False)
 
         best = choice.of_checkpoint(self._checkpoints.values(step)).best
@@ -127,7 +129,9 @@ class EvaluatingSite:
         settings = self.setup.settings
         # Workers that do not come and go start together, and do not return once all are gone.
         deadline = time.monotonic() + settings.connect_timeout_s + settings.bus.stall_timeout_s
-        poll_s, retry_at, tried = FIRST_POLL_S, 0.0, dict[int, str]()
+        poll_s = FIRST_POLL_S
+        retry_at = 0.0
+        tried = dict[int, str]()
         while True:
             lease.check()
             if self.is_stopped() or bus.is_asked_to_stop:
@@ -144,7 +148,8 @@ class EvaluatingSite:
                         return step
                     if stored is None:
                         self._explain_missing(bus, marks, is_news=marks != tried)
-                    tried, retry_at = marks, time.monotonic() + RETRY_S
+                    tried = marks
+                    retry_at = time.monotonic() + RETRY_S
                 if stored is not None:
                     self._read_data_again()
                     model_testing.load(self.setup.learner, self._checkpoints.load(stored))
@@ -159,7 +164,8 @@ class EvaluatingSite:
 
     def _stored_final(self) -> int | None:
         """The step of the final model of an earlier start. Raises UsageError: the folder holds another experiment."""
-        steps, settings = self._checkpoints.whole_steps(), self.setup.settings
+        steps = self._checkpoints.whole_steps()
+        settings = self.setup.settings
         if not steps:
             return None
         newest = self._checkpoints.load(steps[-1])
@@ -174,7 +180,8 @@ class EvaluatingSite:
 
     def _take(self, bus: Bus) -> int | None:
         self._read_data_again()
-        setup, settings = self.setup, self.setup.settings
+        setup = self.setup
+        settings = self.setup.settings
         if final_model.take(bus, settings, setup.learner, setup.facts) is None:
             return None
         step = final_model.vote(bus, settings).step or settings.run.steps
@@ -223,7 +230,8 @@ class EvaluatingSite:
 
     def _measured(self, learner: Learner, model: Tested, step: int, best: int | None = None) -> ModelTest:
         """Test a model, and append its metrics to the run's."""
-        evaluator, journal = self.setup.evaluator, Journal(self.run, self.setup.worker, self.console.log)
+        evaluator = self.setup.evaluator
+        journal = Journal(self.run, self.setup.worker, self.console.log)
         assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
         self.console.write("stage", f"testing the {model} model")
         chosen = {} if best is None else {"best_step": best}

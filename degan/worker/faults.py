@@ -52,8 +52,13 @@ class FaultInjector:
     def __init__(
         self, plan: Plan, act: Callable[[Fault], None] = inject, now_s: Callable[[], float] = time.thread_time
     ):
-        self._plan, self._act, self._now_s = plan, act, now_s
-        self._step, self._factor, self._is_poisoned, self._is_torn = 0, 1.0, False, False
+        self._plan = plan
+        self._act = act
+        self._now_s = now_s
+        self._step = 0
+        self._factor = 1.0
+        self._is_poisoned = False
+        self._is_torn = False
         self._computed_s: float | None = None
 
     def begin(self, step: int) -> None:
@@ -62,7 +67,8 @@ class FaultInjector:
             return
         if self._computed_s is not None and self._factor > 1:
             time.sleep((self._factor - 1) * (self._now_s() - self._computed_s))
-        self._step, self._is_poisoned = step, False
+        self._step = step
+        self._is_poisoned = False
         for fault in self._plan.due(step, BEGIN):
             if fault.action == "slow":
                 self._factor = fault.factor

@@ -55,7 +55,8 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         return build.build(settings, form.sample_shape, form.classes, 0, torch.device("cpu"))
 
     study = sites.read(run) or sites.Study([])
-    votes, step = sites.vote(study.sites, board), sites.final_step(study.sites, settings, board)
+    votes = sites.vote(study.sites, board)
+    step = sites.final_step(study.sites, settings, board)
     checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
     of_best = sites.vote(study.sites, provenance.BEST)
     chosen = {choice.IN_CHECKPOINT: {"step": step, "best": of_best.step}} if of_best.step else {}
@@ -63,7 +64,8 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
 
     if sites.is_mixed_by_leader(settings):
         mixed = leaders_mixture.rebuild(bus, settings, learner_for, _warn)
-        members, earlier = mixed[2] if mixed else [], (before or {}).get(MEMBERS, [])
+        members = mixed[2] if mixed else []
+        earlier = (before or {}).get(MEMBERS, [])
         seats = provenance.seats_of(settings)
         if lost := [site for site in earlier if site not in members and (site in seats or not mixed)]:
             if set(members) - set(earlier):

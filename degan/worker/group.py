@@ -25,25 +25,26 @@ from peers.vectors.turns import TURNS
 POLL_S = 0.1
 
 
-class Job(NamedTuple):
+class ThreadJob(NamedTuple):
     """One worker of a group.
 
     Attributes:
         log: the file for its lines.
         work: called with its signals and its standard error; returns the exit code.
-        tell: called with the exit code as soon as the worker has ended.
+        report_exit: called with the exit code as soon as the worker has ended.
     """
 
     log: str
     work: Callable[[ThreadSignals, TextIO], int]
-    tell: Callable[[int], None]
+    report_exit: Callable[[int], None]
 
 
-class Member:
+class WorkerThread:
     """The thread of one worker."""
 
-    def __init__(self, job: Job, signals: Signals):
-        self._job, self._signals = job, ThreadSignals(signals)
+    def __init__(self, job: ThreadJob, signals: Signals):
+        self._job = job
+        self._signals = ThreadSignals(signals)
         self._stream = open(job.log, "a", buffering=1, encoding="utf-8", errors="backslashreplace")  # noqa: SIM115
         self.thread = threading.Thread(target=self._run, name="degan-worker", daemon=True)
         self.thread.start()
@@ -60,7 +61,7 @@ class Member:
         except BaseException:
             traceback.print_exc(file=self._stream)
         finally:
-            self._job.tell(code)
+            self._job.report_exit(code)
             self._stream.close()
 
     def end(self) -> None:
@@ -70,17 +71,17 @@ class Member:
             console.adopt(Path(self._job.log).parent)
             console.log("stopped before the first step")
             console.record("stopped")
-            self._job.tell(0)
+            self._job.report_exit(0)
 
 
-def run(jobs: Sequence[Job]) -> int:
+def run(jobs: Sequence[ThreadJob]) -> int:
     """Run the workers until all have ended, or are asked to leave; returns 0. Must be called from the main thread."""
     TURNS.begin()
     signals = Signals()
     # The main thread only polls, so a signal need not interrupt it.
     signals.has_begun = True
     signals.install()
-    members = [Member(job, signals) for job in jobs]
+    members = [WorkerThread(job, signals) for job in jobs]
     while alive := [member for member in members if member.thread.is_alive()]:
         if signals.is_leaving and not any(member.is_training for member in alive):
             break

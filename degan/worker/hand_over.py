@@ -56,15 +56,21 @@ class HandOver:
         log: Callable[[str], None],
         alone_steps: Callable[[], int],
     ):
-        self._setup, self._settings, self._mode = setup, setup.settings, mode
-        self._checkpoints, self._best, self._home = checkpoints, best, home
-        self._log, self._alone_steps = log, alone_steps
+        self._setup = setup
+        self._settings = setup.settings
+        self._mode = mode
+        self._checkpoints = checkpoints
+        self._best = best
+        self._home = home
+        self._log = log
+        self._alone_steps = alone_steps
 
     # --- giving -------------------------------------------------------------------------------
 
     def give_final(self, step: int) -> None:
         """After the last step, publish this worker's part of the result and its finish mark."""
-        mode, settings = self._mode, self._settings
+        mode = self._mode
+        settings = self._settings
         if mode.ends_alike:
             saved = mode.state()[0] if outgoing.has_noise(settings) and not settings.has_epsilon else {}
             self._give_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
@@ -84,7 +90,8 @@ class HandOver:
             is_needed: publish it even if another worker publishes the same model.
             is_taken: whether the models came from another worker.
         """
-        bus, best = self._mode.bus, self._best.choice.best
+        bus = self._mode.bus
+        best = self._best.choice.best
         if bus is None or not self._mode.ends_alike or best is None or (learner := self._best_learner(step)) is None:
             return
         with self._warning_of("the others will not get the best model from this worker"):
@@ -97,7 +104,8 @@ class HandOver:
 
     def _give_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
         """Arguments as of `give_best`; `saved` as of `degan.runtime.final_model.give`."""
-        bus, settings = self._mode.bus, self._settings
+        bus = self._mode.bus
+        settings = self._settings
         if bus is None:
             return
         with self._warning_of("a worker that was away will not get the final model from this one"):
@@ -113,7 +121,8 @@ class HandOver:
             return
 
         # The finish mark was written with the bundle.
-        shape, classes = self._setup.learner.sample_shape, len(self._setup.classes)
+        shape = self._setup.learner.sample_shape
+        classes = len(self._setup.classes)
         network = student_of(self._settings, self._home, shape, classes)
         if network is not None and student.is_finished(self._settings, self._home):
             learner = self._new_learner()
@@ -167,7 +176,8 @@ class HandOver:
         Args:
             restore: loads this worker's newest checkpoint, so that its local tensors stay; None without one.
         """
-        settings, setup = self._settings, self._setup
+        settings = self._settings
+        setup = self._setup
         taken = final_model.take(bus, settings, setup.learner, setup.facts, restore)
         steps = final_model.vote(bus, settings).step or settings.run.steps
         if taken is None and (taken := unmarked_result.take(bus, setup, restore)) and not outgoing.has_noise(settings):
@@ -227,7 +237,8 @@ class HandOver:
         return self._setup.learner if best == last_step else self._learner_at(best)
 
     def _new_learner(self) -> Learner:
-        settings, setup = msgspec.structs.replace(self._settings, init_from=None), self._setup
+        settings = msgspec.structs.replace(self._settings, init_from=None)
+        setup = self._setup
         return build.build(settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu"))
 
     def _learner_at(self, step: int) -> Learner | None:

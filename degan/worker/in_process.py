@@ -61,7 +61,9 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     from launch.status import table
     from launch.status.progress import Board
 
-    log, signals, errors = Output(), Signals(), list[str]()
+    log = Output()
+    signals = Signals()
+    errors = list[str]()
     if held_out.has_one_shard(settings):
         log.warn(f"warning: {held_out.ONE_SHARD}")
     with lock.held(folder, log.warn):
@@ -92,10 +94,14 @@ class _Thread(threading.Thread):
 
     def __init__(self, number: int, file: Path, folder: Path, resume: bool, signals: Signals, errors: list[str]):
         super().__init__(daemon=True)
-        self.number, self.signals = number, ThreadSignals(signals)
+        self.number = number
+        self.signals = ThreadSignals(signals)
         self.stats = Tail(folder / f"w{number}" / STATS)
-        self._file, self._folder, self._resume = file, folder, resume
-        self._all_signals, self._errors = signals, errors
+        self._file = file
+        self._folder = folder
+        self._resume = resume
+        self._all_signals = signals
+        self._errors = errors
         self._stream = io.StringIO()
         self._outcome = ""
 

@@ -71,7 +71,8 @@ class Incarnation:
 
     def dry_run(self) -> None:
         """Check the settings, the data and the networks, and start nothing. Raises UsageError."""
-        settings, log = self.settings, self.console.log
+        settings = self.settings
+        log = self.console.log
         setup, _ = self._set_up()
         if settings.mode.is_own:
             rehearse(settings, setup.learner)
@@ -98,7 +99,8 @@ class Incarnation:
             UsageError, OSError, MemoryError: the user must fix something; see `degan.worker.failures`.
             IsolatedError: the worker has lost all its peers.
         """
-        settings, log = self.settings, self.console.log
+        settings = self.settings
+        log = self.console.log
         setup, faults = self._set_up()
         if settings.data.is_test_only:
             return self._test_only(setup)
@@ -129,7 +131,8 @@ class Incarnation:
         self.signals.install(is_site=settings.security.study is not None)
         reading = contextlib.closing(setup.shard)
         with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
-            mode, progress = None, Progress(self.console, settings)
+            mode = None
+            progress = Progress(self.console, settings)
             try:
                 mode = dispatch.build(self._context(setup, progress)._replace(site=site))
                 progress.start()
@@ -228,7 +231,8 @@ class Incarnation:
         trackers.check(self.settings)
         faults = script(os.environ, self.settings).for_worker(self.worker)
         if self.settings.data.is_test_only:
-            setup, warnings = self._test_setup(), []
+            setup = self._test_setup()
+            warnings = []
         else:
             setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
             warnings = held_out.check(self.settings, setup.found)
@@ -298,7 +302,8 @@ class Incarnation:
 
     def _resumable(self, checkpoints: Checkpoints, setup: Setup) -> list[int]:
         """The steps that this worker may resume from, newest last. Raises UsageError for another run's checkpoints."""
-        settings, log = self.settings, self.console.log
+        settings = self.settings
+        log = self.console.log
         if self.resume is None:
             if checkpoints.steps():
                 fix = "add --resume latest to resume, or choose another --out"

@@ -43,7 +43,9 @@ class Isolation:
     """
 
     def __init__(self, settings: Experiment, log: Callable[[str], None]):
-        self._steps, self._patience_s, self._log = settings.run.steps, settings.connect_timeout_s, log
+        self._steps = settings.run.steps
+        self._timeout_s = settings.connect_timeout_s
+        self._log = log
         self._mode = settings.bus.on_isolation
         self._unit = settings.unit
         self._stops = settings.bus.on_isolation != "go_on"
@@ -71,14 +73,17 @@ class Isolation:
         if company.is_isolated or is_still_alone:
             self.alone_steps += 1
             if self._since is None:
-                self._since, self._since_s, self._lost = step, now_s, company.lost
+                self._since = step
+                self._since_s = now_s
+                self._lost = company.lost
                 self._log(f"alone since {self._unit} {step}: {self._who()} unreachable; {self._plan()}")
-            self.must_stop = self._stops and now_s - self._since_s >= self._patience_s
+            self.must_stop = self._stops and now_s - self._since_s >= self._timeout_s
         elif self._since is not None:
             self._stretches.append((self._since, self._step))
             who = f"worker {_names(company.live)} is back" if company.live else "the others have finished"
             self._log(f"{who}; trained alone from {self._unit} {self._since} to {self._step}")
-            self._since, self.must_stop = None, False
+            self._since = None
+            self.must_stop = False
         self._step = step
 
     def end(self, is_requested: bool) -> None:
@@ -102,7 +107,7 @@ class Isolation:
             fix = "" if self._mode == "wait" else f"; start all workers again with {resume_option()}"
             error = AwaitedError if self._mode == "wait" else IsolatedError
             raise error(
-                f"{alone} and did not come back within {self._patience_s:g} s (connect_timeout_s); this worker stopped "
+                f"{alone} and did not come back within {self._timeout_s:g} s (connect_timeout_s); this worker stopped "
                 f"after {self._unit} {self._step}{fix}"
             )
         else:
@@ -115,7 +120,7 @@ class Isolation:
     def _plan(self) -> str:
         if self._stops:
             what = "stopping" if self._mode == "stop" else "saving, and waiting for the others,"
-            return f"{what} in {self._patience_s:g} s unless a worker comes back (bus.on_isolation: {self._mode})"
+            return f"{what} in {self._timeout_s:g} s unless a worker comes back (bus.on_isolation: {self._mode})"
         return "continuing alone (bus.on_isolation: go_on)"
 
 

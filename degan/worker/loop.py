@@ -28,13 +28,13 @@ from degan.worker import describe
 from degan.worker.best_round import BestRound
 from degan.worker.hand_over import HandOver
 from degan.worker.isolation import AwaitedError, IsolatedError
-from degan.worker.membership import CompanyKeeper
+from degan.worker.membership import Membership
 from degan.worker.monitor import Monitor
 from degan.worker.process.cores import Cores
 from degan.worker.process.signals import Signals, ThreadSignals
-from degan.worker.progress import Moment
+from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
-from degan.worker.stop import Answer, Stop
+from degan.worker.stop import Stop, StopDecision
 from peers.bus.door import Bus
 from peers.errors import BusError, LeaseExpiredError, StalledError
 
@@ -64,18 +64,25 @@ class Loop:
         signals: Signals | ThreadSignals,
         log: Callable[[str], None],
         before_step: Callable[[int], None] = lambda step: None,
-        report: Callable[[Moment], None] = lambda moment: None,
+        report: Callable[[StepReport], None] = lambda moment: None,
         evaluating: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ):
-        self._setup, self._settings, self._mode, self._run_folder = setup, setup.settings, mode, run
-        self._checkpoints, self._resume_from = checkpoints, resume_from
-        self._log, self._before_step = log, before_step
+        self._setup = setup
+        self._settings = setup.settings
+        self._mode = mode
+        self._run_folder = run
+        self._checkpoints = checkpoints
+        self._resume_from = resume_from
+        self._log = log
+        self._before_step = before_step
         self._stop = Stop(setup.settings, mode, signals, log)
         home = run / f"w{setup.worker}"
         self._best = BestRound(setup, mode, home, log, lambda: signals.is_leaving)
         self._monitor = Monitor(setup, mode, self._best, run, log, report, evaluating)
-        self._company = CompanyKeeper(setup.settings, mode, home, log)
-        self._hand_over = HandOver(setup, mode, checkpoints, self._best, home, log, lambda: self._company.alone_steps)
+        self._membership = Membership(setup.settings, mode, home, log)
+        self._hand_over = HandOver(
+            setup, mode, checkpoints, self._best, home, log, lambda: self._membership.alone_steps
+        )
         self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
@@ -94,7 +101,8 @@ class Loop:
             UsageError, peers.errors.PeersError: raised by the mode or the data.
             IsolatedError: the worker has lost all its peers.
         """
-        steps, newest = self._settings.run.steps, max(self._resume_from, default=0)
+        steps = self._settings.run.steps
+        newest = max(self._resume_from, default=0)
         has_finished = newest >= steps or choice.of_checkpoint(self._newest_values()).ended is not None
         trained_on = self._newest_values().get("data_digest")
         self.is_outdated = has_finished and trained_on not in (None, self._setup.found.digest)
@@ -123,13 +131,16 @@ class Loop:
             fix = f"start all workers again with {resume_option()}"
             raise IsolatedError(f"{error}, and no peer is left; {fix}") from None
         finally:
-            self._company.write()
+            self._membership.write()
         self._stop.end(step)
         return step
 
     def _train(self, step: int) -> int:
         """Train the steps after `step`; returns the last one."""
-        settings, mode, stop, monitor = self._settings, self._mode, self._stop, self._monitor
+        settings = self._settings
+        mode = self._mode
+        stop = self._stop
+        monitor = self._monitor
         steps = settings.run.steps
         periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
 
@@ -139,12 +150,12 @@ class Loop:
         monitor.begin_line(step, self._trained_s)
         if stop.is_agreed:
             # The run that this worker has joined stops at exactly this step.
-            return self._leave(step, Answer.STOP_TOGETHER)
+            return self._leave(step, StopDecision.STOP_TOGETHER)
 
         while step < steps and not self._best.has_ended(step):
             stop.ask_peers(step)
-            if not self._company.wait(step, self._save_for_wait, lambda: stop.is_requested):
-                return self._leave(step, Answer.LEAVE)
+            if not self._membership.wait(step, self._save_for_wait, lambda: stop.is_requested):
+                return self._leave(step, StopDecision.LEAVE)
             step += 1
             self._share_cores()
             self._before_step(step)
@@ -161,19 +172,19 @@ class Loop:
                 step -= 1
                 continue
             company = mode.company()
-            self._company.note(step, company, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
+            self._membership.note(step, company, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
             stop.note_step(step, company, time.monotonic())
             monitor.note_step(step, losses, company)
             has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
             self._trained_s += time.monotonic() - began_s
 
             # After the synchronisation, so that the statistics include its bytes.
-            if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is Answer.GIVE_UP:
+            if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is StopDecision.GIVE_UP:
                 monitor.write_line(step, self._trained_s, stop.isolation.alone_steps)
-                self._company.write()
+                self._membership.write()
 
             # Continue, stop together, or leave.
-            if (answer := stop.answer(step)) is not Answer.GO_ON:
+            if (answer := stop.answer(step)) is not StopDecision.CONTINUE:
                 return self._leave(step, answer)
             if step == steps:
                 break
@@ -193,7 +204,8 @@ class Loop:
 
     def _finish(self, step: int) -> int:
         """After the last step: hand the model over, evaluate it and save it."""
-        mode, monitor = self._mode, self._monitor
+        mode = self._mode
+        monitor = self._monitor
         mode.finish()
         self._hand_over.give_final(step)
         if step < self._settings.run.steps:
@@ -219,7 +231,7 @@ class Loop:
             self._resume_from = self._resume_from[:-1]
 
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
-        self._company.begin(step)
+        self._membership.begin(step)
         self._monitor.forget_after(step)
         self._checkpoints.forget_after(step)
         self._stop.begin(step)
@@ -232,11 +244,11 @@ class Loop:
             describe.write_privacy(self._setup.privacy, self._run_folder, step, has_joined, self._log)
         return step
 
-    def _leave(self, step: int, answer: Answer) -> int:
+    def _leave(self, step: int, answer: StopDecision) -> int:
         """Leave the run before its end, and save."""
         # After a goodbye, a peer that still receives from this worker would not count it as lost.
-        if answer is not Answer.GIVE_UP:
-            self._mode.leave(is_together=answer is Answer.STOP_TOGETHER)
+        if answer is not StopDecision.GIVE_UP:
+            self._mode.leave(is_together=answer is StopDecision.STOP_TOGETHER)
         self._save(step)
         self.has_left = True
         self._log(f"stopped after {self._settings.unit} {step}, {answer.value}; continue with {resume_option()}")
@@ -266,7 +278,7 @@ class Loop:
 
     def _save(self, step: int) -> None:
         """Save a checkpoint. Raises UsageError: it cannot be written."""
-        self._company.write()
+        self._membership.write()
         values = {"trained_s": self._trained_s, **self._best.values}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
@@ -331,7 +343,7 @@ class Loop:
             self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
         )
         self._hand_over.take_best(bus, steps)
-        self._company.note_taken(taken)
+        self._membership.note_taken(taken)
         self._hand_over.mark_taken(bus, steps)
         self._log(f"finished after {steps} {self._settings.unit}s and {self._trained_s:.1f} s")
         return steps

@@ -19,14 +19,14 @@ POLL_S = 0.05
 
 
 @runtime_checkable
-class Serves(Protocol):
+class AdmitsJoiners(Protocol):
     """A mode that other workers can join while this one does not train."""
 
     def serve(self, step: int) -> bool:
         """After a step, send the state to joining workers; returns whether any peer is training."""
 
 
-class CompanyKeeper:
+class Membership:
     """One incarnation's wait for peers, and its `degan.storage.runs.attendance`. Not thread-safe.
 
     Args:
@@ -34,7 +34,10 @@ class CompanyKeeper:
     """
 
     def __init__(self, settings: Experiment, mode: Mode, home: Path, log: Callable[[str], None]):
-        self._settings, self._mode, self._home, self._log = settings, mode, home, log
+        self._settings = settings
+        self._mode = mode
+        self._home = home
+        self._log = log
         self._is_kept = attendance.is_kept(settings)
         self._record = attendance.read(home, settings.run.log_every) if self._is_kept else attendance.Attendance()
         self._is_changed = self._had_peers = False
@@ -68,10 +71,12 @@ class CompanyKeeper:
         Raises:
             peers.errors.PeersError: the worker's node has failed, or the run has finished elsewhere.
         """
-        mode, steps, unit = self._mode, self._settings.run.steps, self._settings.unit
+        mode = self._mode
+        steps = self._settings.run.steps
+        unit = self._settings.unit
         if not self._settings.bus.never_alone(self._settings.workers) or self._watch is None:
             return True
-        if not isinstance(mode, Serves) or mode.serve(step):
+        if not isinstance(mode, AdmitsJoiners) or mode.serve(step):
             return True
 
         may_train_alone = not self._settings.privacy.has_secure_sum

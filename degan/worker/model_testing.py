@@ -58,7 +58,8 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
 
 def scratch_learner(setup: Setup) -> Learner:
     """A second learner on the worker's device, for models that the worker only tests."""
-    settings, learner = msgspec.structs.replace(setup.settings, init_from=None), setup.learner
+    settings = msgspec.structs.replace(setup.settings, init_from=None)
+    learner = setup.learner
     return build.build(settings, learner.sample_shape, len(setup.classes), setup.worker, learner.device)
 
 
@@ -77,14 +78,18 @@ class CrossTest:
     """
 
     def __init__(self, setup: Setup, bus: Bus, home: Path, step: int, console: Console):
-        self._setup, self._home, self._step, self._console = setup, home, step, console
+        self._setup = setup
+        self._home = home
+        self._step = step
+        self._console = console
         self._learner = scratch_learner(setup)
         self._seats = provenance.seats_of(setup.settings)
         self.board = LoneBoard(bus, setup.settings, self._learner, setup.facts)
 
     def share_own(self) -> list[ModelTest]:
         """Offer the lone model that the verdict has saved, and test it here. Raises PeersError, UsageError."""
-        setup, stored = self._setup, Checkpoints(self._home / "alone", keep=1)
+        setup = self._setup
+        stored = Checkpoints(self._home / "alone", keep=1)
         lone = stored.load(self._step) if self._step in stored.steps() else None
         if lone is None or not own_models.is_current(self._home, lone):
             self.board.withhold()

@@ -37,14 +37,14 @@ from degan.utils.seeds import spawn_seed
 from degan.worker import describe
 from degan.worker.best_round import BestRound
 from degan.worker.bottleneck import advised_workers
-from degan.worker.progress import Moment
+from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
 from degan.worker.site_details import SiteDetails
 from degan.worker.trackers import Trackers
 from peers.types import Company
 
 # Until the first snapshot, samples are drawn after this training time, and again whenever it has doubled.
-FIRST_PICTURE_S = 40.0
+FIRST_GRID_S = 40.0
 # Skipped at step 0, where they would spend a long time on noise.
 SLOW_METRICS = frozenset({"fd_dinov2", "utility"})
 # At most this many workers evaluate the same model on the same test samples.
@@ -69,17 +69,22 @@ class Monitor:
         best: BestRound,
         run: Path,
         log: Callable[[str], None],
-        report: Callable[[Moment], None],
+        report: Callable[[StepReport], None],
         evaluating: Callable[[], contextlib.AbstractContextManager[None]],
     ):
-        self._setup, self._settings, self._mode, self._run_folder = setup, setup.settings, mode, run
-        self._log, self._report, self._evaluating = log, report, evaluating
+        self._setup = setup
+        self._settings = setup.settings
+        self._mode = mode
+        self._run_folder = run
+        self._log = log
+        self._report = report
+        self._evaluating = evaluating
         self._best = best
         self._journal = Journal(run, setup.worker, log)
         self._details = SiteDetails(setup.settings, setup.worker, run)
         self._trackers: Trackers
         self._is_tracking = False
-        self._next_picture_s = FIRST_PICTURE_S
+        self._next_grid_s = FIRST_GRID_S
         # The newest finite score, by step; lower is better.
         self._score: dict[int, float] = {}
         # The newest line of statistics, and the newest metrics by name, for the progress.
@@ -112,14 +117,15 @@ class Monitor:
 
     def begin_line(self, step: int, trained_s: float) -> None:
         """Start the first interval of statistics after `step`."""
-        self._since, self._since_s = step, self._seconds(trained_s, self._mode.stats())
+        self._since = step
+        self._since_s = self._seconds(trained_s, self._mode.stats())
         self._began = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: Company) -> None:
         """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
-        self._report(Moment(step, losses, len(company.live), self._line, self._metrics))
+        self._report(StepReport(step, losses, len(company.live), self._line, self._metrics))
 
     def write_line(self, step: int, trained_s: float, alone_steps: int) -> None:
         """Write a line of statistics. Its losses and seconds are means over the steps since the line before."""
@@ -134,10 +140,11 @@ class Monitor:
         line |= self._advice(trained_s)
 
         self._journal.stats(line)
-        self._tell_node(step)
-        self._trackers.figures(step, line)
+        self._publish_newest(step)
+        self._trackers.scalars(step, line)
         self._line = line
-        self._since, self._since_s = step, seconds
+        self._since = step
+        self._since_s = seconds
         self._losses.clear()
 
     def _seconds(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
@@ -146,8 +153,11 @@ class Monitor:
 
     def _advice(self, trained_s: float) -> dict[str, int]:
         """The advised `data.num_workers` for a line of statistics, if data loading is the bottleneck. Logs it once."""
-        shard, data = self._setup.shard, self._settings.data
-        took_s, wait_s, drawn = trained_s - self._began[0], shard.wait_s - self._began[1], shard.drawn - self._began[2]
+        shard = self._setup.shard
+        data = self._settings.data
+        took_s = trained_s - self._began[0]
+        wait_s = shard.wait_s - self._began[1]
+        drawn = shard.drawn - self._began[2]
         workers = advised_workers(wait_s, took_s, drawn / data.batch_size, data.num_workers or 0)
         if workers is None:
             return {}
@@ -157,7 +167,7 @@ class Monitor:
             self._log(f"warning: the data is the bottleneck: {share}; set data.num_workers to {workers}")
         return {"advised_num_workers": workers}
 
-    def _tell_node(self, step: int) -> None:
+    def _publish_newest(self, step: int) -> None:
         """Publish the newest records at this worker's node."""
         if self._mode.bus is not None:
             self._mode.bus.tell(self._details.added_to(self._journal.newest, step))
@@ -172,7 +182,7 @@ class Monitor:
     def show(self, step: int) -> None:
         """At a sync point: draw and evaluate where that is due, and call the user's `at_sync`."""
         run = self._settings.run
-        if not self._has_own_view():
+        if not self._evaluates():
             self.skip(step)
         else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
@@ -194,13 +204,13 @@ class Monitor:
 
     def show_early_end(self, step: int) -> None:
         """Draw and evaluate the final model of a run that `run.patience` has ended."""
-        if self._has_own_view():
+        if self._evaluates():
             with self._setup.learner.observed(self._setup.origin.is_thread):
                 if self._settings.run.snapshot_every:
                     self.draw(step, is_for_run=self._mode.is_first())
                 self.evaluate(step)
 
-    def _has_own_view(self) -> bool:
+    def _evaluates(self) -> bool:
         """Whether this worker evaluates and draws. If many share one model and one test part, a few suffice."""
         is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
         return not is_replica or self._setup.worker < MOST_REPLICAS
@@ -210,7 +220,9 @@ class Monitor:
 
     def _measure(self, is_candidate: bool) -> tuple[list[Metric], Metric | None]:
         """The test metrics, and the validation metric if there is one."""
-        learner, evaluator, shard = self._setup.learner, self._setup.evaluator, self._setup.shard
+        learner = self._setup.learner
+        evaluator = self._setup.evaluator
+        shard = self._setup.shard
         metrics = []
         if held_out.is_tested(self._settings, self._setup.found):
             metrics = [*learner.measure(evaluator.evaluate), *utility_of(learner, evaluator, shard)]
@@ -232,7 +244,7 @@ class Monitor:
         self._write_metrics(step, metrics)
         figures = [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]
         if valid is not None and is_candidate:
-            self._trackers.figures(step, {f"validation/{plain(valid.name)}": valid.value})
+            self._trackers.scalars(step, {f"validation/{plain(valid.name)}": valid.value})
             figures.append(f"validation {kind_of(valid.name).word} {valid.value:.4g}")
         if figures:
             self._log(f"{self._settings.unit} {step:,}: {', '.join(figures)}")
@@ -240,7 +252,7 @@ class Monitor:
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
         if isinstance(evaluator, Evaluator) and (pairs := evaluator.nearest) is not None:
-            self._save_picture(self._journal.folder / NEAREST, grid(pairs, len(pairs) // 2))
+            self._save_image(self._journal.folder / NEAREST, grid(pairs, len(pairs) // 2))
         if isinstance(evaluator, TaskEvaluator) and evaluator.newest_confusion is not None:
             self._save_confusion(step, evaluator.newest_confusion)
 
@@ -254,12 +266,14 @@ class Monitor:
         if self._settings.data.folds:
             chosen[POOLED] = self._setup.found.in_folds
         for metric in metrics:
-            name, seconds, drawn = plain(metric.name), round(metric.seconds, 3), self._setup.shard.drawn
+            name = plain(metric.name)
+            seconds = round(metric.seconds, 3)
+            drawn = self._setup.shard.drawn
             self._journal.metric(
                 step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
             )
-        self._trackers.figures(step, {metric.name: metric.value for metric in metrics})
-        self._tell_node(step)
+        self._trackers.scalars(step, {metric.name: metric.value for metric in metrics})
+        self._publish_newest(step)
         # Replace the dict instead of updating it, because the progress thread reads it.
         self._metrics = self._metrics | {one.name: one.value for one in metrics if isinstance(one.value, float)}
 
@@ -282,10 +296,10 @@ class Monitor:
         if sheet is None:
             return
         name = f"fakes-{step:06d}.png"
-        if self._save_picture(self._journal.folder / name, sheet):
-            self._trackers.picture(step, self._journal.folder / name)
+        if self._save_image(self._journal.folder / name, sheet):
+            self._trackers.image(step, self._journal.folder / name)
         if is_for_run:
-            self._save_picture(self._run_folder / name, sheet)
+            self._save_image(self._run_folder / name, sheet)
 
     def _grid(self) -> np.ndarray | None:
         """The samples as one image; None if they are neither images nor points."""
@@ -303,14 +317,14 @@ class Monitor:
 
     def draw_early(self, step: int, trained_s: float) -> None:
         """Show samples early if the first snapshot is far off. The training stays bitwise the same."""
-        if step >= self._settings.run.snapshot_every or trained_s < self._next_picture_s:
+        if step >= self._settings.run.snapshot_every or trained_s < self._next_grid_s:
             return
-        self._next_picture_s = 2 * trained_s
+        self._next_grid_s = 2 * trained_s
         if self._mode.is_first():
             with self._setup.learner.observed(self._setup.origin.is_thread):
                 self.draw(step, is_for_run=True)
 
-    def _save_picture(self, path: Path, sheet: np.ndarray) -> bool:
+    def _save_image(self, path: Path, sheet: np.ndarray) -> bool:
         """Returns whether the image was saved."""
         try:
             save_png(path, sheet)

@@ -36,7 +36,7 @@ from degan.utils.logs import Log, Piped, Screen
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
 from degan.worker.rehearse import rehearse
-from degan.worker.setup import DataSet, check_fit, learner_of, read
+from degan.worker.setup import LoadedData, check_fit, learner_of, read
 
 DOWNLOADED = ("mnist", "fashion-mnist", "cifar10")
 
@@ -62,7 +62,7 @@ def _prepare(argv: list[str]) -> int:
 
 def prepare(
     file: str, code: str | None = None, apart: Callable[[Callable[[], object]], object] = lambda work: work()
-) -> tuple[degan.settings.Experiment, list[DataSet]]:
+) -> tuple[degan.settings.Experiment, list[LoadedData]]:
     """Prepare an experiment whose workers all run on this host, and print the data's summary and the stages.
 
     Args:
@@ -133,7 +133,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
                     check_same_data(step, values, data.found, log.show, data.history, data.changes, settings.unit)
 
 
-def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[DataSet]:
+def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[LoadedData]:
     """The data as of `prepare`, after a check that all workers can train with it. Raises as `prepare`."""
     trackers.check(settings)
     user_code.use(code)

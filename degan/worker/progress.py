@@ -24,7 +24,7 @@ DRAW_S = 1.0
 SHOWN = {"staleness_max": "staleness", "void_rounds": "void rounds"}
 
 
-class Moment(NamedTuple):
+class StepReport(NamedTuple):
     """The state of a worker after a step.
 
     Attributes:
@@ -42,7 +42,7 @@ class Moment(NamedTuple):
     metrics: dict[str, float]
 
 
-class Watch:
+class SymptomWatch:
     """Checks one worker's records for symptoms."""
 
     def __init__(self, settings: Experiment):
@@ -50,9 +50,9 @@ class Watch:
         self._worker = Worker(0)
         self._records = Records({0: self._worker})
         self._metrics: dict[str, float] = {}
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
-    def add(self, moment: Moment) -> None:
+    def add(self, moment: StepReport) -> None:
         """Note a new line of statistics, or new metrics."""
         if moment.line.get("step") != self._worker.step:
             self._worker.add(moment.line)
@@ -64,8 +64,8 @@ class Watch:
 
     def new_symptoms(self) -> list[symptoms.Symptom]:
         """The symptoms that no earlier call has returned."""
-        new = [each for each in symptoms.of_run(self._records, self._settings) if each.what not in self._told]
-        self._told |= {each.what for each in new}
+        new = [each for each in symptoms.of_run(self._records, self._settings) if each.what not in self._reported]
+        self._reported |= {each.what for each in new}
         return new
 
 
@@ -79,13 +79,15 @@ class Progress:
     """
 
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
-        self._console, self._now = console, now
+        self._console = console
+        self._now = now
         # On a sparse graph few workers are peers, so the highest number seen stands for the total.
-        self._steps, self._peers = settings.run.steps, 0
+        self._steps = settings.run.steps
+        self._peers = 0
         self._unit = settings.unit
         self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
         self._lock = threading.Lock()
-        self._moment: Moment | None = None
+        self._moment: StepReport | None = None
         # What the worker does after its last step, where that takes long.
         self._stage = ""
         self._is_evaluating = False
@@ -94,16 +96,16 @@ class Progress:
         self._count = 0
         # (step, time) of this incarnation's first step, of the last line, and of the newest step.
         self._first = self._last = self._newest = (0, 0.0)
-        self._watch = Watch(settings)
+        self._watch = SymptomWatch(settings)
         # The moments with a new line or new metrics that the watch has not seen.
-        self._unseen: list[Moment] = []
+        self._unseen: list[StepReport] = []
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="degan-progress", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
-    def note(self, moment: Moment) -> None:
+    def note(self, moment: StepReport) -> None:
         """Note a step; called by the main thread after each."""
         now = self._now()
         with self._lock:
@@ -112,7 +114,8 @@ class Progress:
                 self._unseen.append(moment)
             if before is None:
                 self._first = self._last = (moment.step, now)
-            self._moment, self._newest = moment, (moment.step, now)
+            self._moment = moment
+            self._newest = (moment.step, now)
             self._peers = max(self._peers, moment.live_peers)
             if moment.losses:
                 self._count += 1
@@ -177,7 +180,9 @@ class Progress:
             (first, first_s), (last, last_s), (step, at_s) = self._first, self._last, self._newest
             losses = {name: total / self._count for name, total in self._sums.items()} or dict(moment.losses)
             if is_line:
-                self._last, self._sums, self._count = self._newest, {}, 0
+                self._last = self._newest
+                self._sums = {}
+                self._count = 0
         now = self._now()
         fields: dict[str, Any] = {"step": step, "steps": self._steps}
         if self._is_evaluating:
@@ -219,7 +224,8 @@ def metric_fields(values: dict[str, float]) -> dict[str, Any]:
 def _metric_text(fields: dict[str, Any]) -> str:
     """`FD-DINOv2 1101 (floor 146, 500 samples)`."""
     name = fields["metric"]
-    parts, kind = metrics.parse(name), metrics.kind_of(name)
+    parts = metrics.parse(name)
+    kind = metrics.kind_of(name)
     remark = metrics.doubt(fields, name)
     if kind.needs_floor:
         floor = f"floor {fields['floor']:.4g}, " if "floor" in fields else ""

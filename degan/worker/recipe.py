@@ -75,13 +75,13 @@ STAGES_OF_DRAWINGS = {
 }
 # In drawings more than this share of the pixels has the colour of its neighbour, within one level of 255.
 FLAT, LEVEL = 0.6, 2.5 / 255
-LOOKED_AT = 64
+SAMPLED_IMAGES = 64
 
 
 def are_drawings(source: Source) -> bool:
     """Whether the images are mostly flat colour, judged by evenly spaced samples."""
-    pictures = source.take(np.linspace(0, len(source) - 1, LOOKED_AT).astype(np.int64))
-    is_flat = pictures.diff(dim=3).abs().amax(dim=1) <= LEVEL
+    images = source.take(np.linspace(0, len(source) - 1, SAMPLED_IMAGES).astype(np.int64))
+    is_flat = images.diff(dim=3).abs().amax(dim=1) <= LEVEL
     return float(is_flat.float().mean()) > FLAT
 
 
@@ -180,16 +180,20 @@ def recipe(
     plain = {"name": "new", "peers": workers, "data": {"name": "folder", **given}, "model": {"name": "projected"}}
     folder = degan.settings.build(plain, False).data
     whole = dataset(folder)
-    found, source = whole.record(folder.name), whole.read("train")
-    proposed, guessed = {key: value for key, value in found.proposed.items() if given.get(key) is None}, found.warnings
+    found = whole.record(folder.name)
+    source = whole.read("train")
+    proposed = {key: value for key, value in found.proposed.items() if given.get(key) is None}
+    guessed = found.warnings
     if proposed:
         given = given | proposed
         folder = degan.settings.build(plain | {"data": {"name": "folder", **given}}, False).data
         whole = dataset(folder)
-        found, source = whole.record(folder.name), whole.read("train")
+        found = whole.record(folder.name)
+        source = whole.read("train")
     split(folder.split, source.labels, workers, 0)
 
-    declared, warnings = declaration(whole, found), list(dict.fromkeys((*guessed, *found.warnings)))
+    declared = declaration(whole, found)
+    warnings = list(dict.fromkeys((*guessed, *found.warnings)))
     plain, minutes = plain | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
     if classify or epsilon is not None:
         if epsilon is None:
@@ -224,13 +228,15 @@ def _side(found: Found) -> float:
 
 def _classifier(plain: dict[str, Any], found: Found, whole: DataSet, minutes: float) -> dict[str, Any]:
     """The blocks and lines of a pretrained classifier, at the largest size that the images and the minutes allow."""
-    machine, classes = Machine.for_workers(plain["peers"]), len(found.classes)
+    machine = Machine.for_workers(plain["peers"])
+    classes = len(found.classes)
     if classes < 2:
         raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
 
     smallest, *larger = CLASSIFIER_SIZES
     image_s = duration.image_s(Pretrained(image_size=smallest), machine)
-    training, held_out = len(whole.read("train")), sum(found.test)
+    training = len(whole.read("train"))
+    held_out = sum(found.test)
     validating = len(whole.valid) if whole.valid else round(VALIDATION * training)
     training -= 0 if whole.valid else validating
     plans = {
@@ -279,7 +285,8 @@ def _private(data: Data, found: Found, source: Source, workers: int, classify: b
 
 def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
     """The recipe for the experiment `plain`, without its warnings. Raises WeightsError."""
-    folder, machine = degan.settings.build(plain, False).data, Machine.for_workers(plain["peers"])
+    folder = degan.settings.build(plain, False).data
+    machine = Machine.for_workers(plain["peers"])
     is_drawn = are_drawings(load(folder, SIZES[0], "train"))
     of_mode = degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
     blocks = blocks_for(found, machine.workers, machine.cores, machine.has_gpu, is_drawn, of_mode)

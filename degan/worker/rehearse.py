@@ -21,15 +21,16 @@ def rehearse(settings: Experiment, learner: Learner, slow_s: float = SLOW_S) -> 
     Raises:
         UsageError: the algorithm fails, or does not fit its settings.
     """
-    name, thread = settings.mode.algorithm, threading.get_ident()
+    name = settings.mode.algorithm
+    thread = threading.get_ident()
     print(f"rehearsing {name} for a few steps, without data", flush=True)
 
-    def tell() -> None:
+    def print_location() -> None:
         place = place_of(traceback.extract_stack(sys._current_frames()[thread]))
         where = f"{place.file}, line {place.line}: {place.text}" if place else "a library"
         print(f"{name} has not ended these steps after {slow_s:g} s; it is in {where}", flush=True)
 
-    watch = threading.Timer(slow_s, tell)
+    watch = threading.Timer(slow_s, print_location)
     watch.daemon = True
     watch.start()
     try:

@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 COMPARED = 1000
 
 
-class DataSet(NamedTuple):
+class LoadedData(NamedTuple):
     """One reading of the dataset.
 
     Attributes:
@@ -83,7 +83,7 @@ class DataSet(NamedTuple):
     valid: Source | None = None
 
 
-def read(settings: Experiment) -> DataSet:
+def read(settings: Experiment) -> LoadedData:
     """Read the data. Raises UsageError: the data is missing or not readable."""
     whole = dataset(settings.data)
     found = whole.record(settings.data.name)
@@ -91,7 +91,7 @@ def read(settings: Experiment) -> DataSet:
     has_own_code = _has_own_networks(settings) or settings.data.name == "own"
     generators = inherited.generators(source, whole, *map(user_code.optional, NAMES)) if has_own_code else ()
     valid = None if whole.valid is None else whole.valid.resized(settings.image_size)
-    return DataSet(found, source, generators, whole.history, whole.changes, valid)
+    return LoadedData(found, source, generators, whole.history, whole.changes, valid)
 
 
 def check_fit(settings: Experiment, source: Source) -> int:
@@ -103,7 +103,8 @@ def check_fit(settings: Experiment, source: Source) -> int:
     dispatch.check(settings)
     parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
 
-    shape, classes = source.sample_shape, len(source.classes)
+    shape = source.sample_shape
+    classes = len(source.classes)
     _check_classes(settings, source, parts)
     if settings.classifier is not None:
         networks = {"classifier": classifiers.build(settings.classifier, shape, classes)}
@@ -136,7 +137,7 @@ class Setup:
             for samples that cannot be drawn, such as ratings.
         origin: what the worker inherits from its process.
         privacy: the privacy guarantee, if this worker is the one that records it.
-        generators: those of `DataSet` that this worker seeds; None where it seeds none.
+        generators: those of `LoadedData` that this worker seeds; None where it seeds none.
         history, changes: as of `degan.data.data_set.DataSet`.
     """
 
@@ -265,7 +266,8 @@ class Setup:
         }
         if self.settings.classifier or self.settings.conditional:
             more |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
-        frozen, saved_once = learner_state.frozen_tensors(self.learner), {}
+        frozen = learner_state.frozen_tensors(self.learner)
+        saved_once = {}
         if frozen and self.learner.frozen is not None:
             more[FROZEN] = self.learner.frozen.digest(frozen)
             saved_once = frozen if self.learner.frozen.is_saved_once else {}

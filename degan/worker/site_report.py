@@ -67,7 +67,8 @@ def _failure(home: Path, log_every: int) -> SiteReport:
 
 
 def _report(setup: Setup, run: Path, step: int) -> SiteReport:
-    settings, home = setup.settings, run / f"w{setup.worker}"
+    settings = setup.settings
+    home = run / f"w{setup.worker}"
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have lines of steps that it has not reached again.
     reached = [line for line in lines if line.get("worker") == setup.worker and (number(line.get("step")) or 0) <= step]

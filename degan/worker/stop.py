@@ -24,10 +24,10 @@ from degan.worker.process.signals import Signals, ThreadSignals
 from peers.types import Company
 
 
-class Answer(enum.Enum):
+class StopDecision(enum.Enum):
     """The decision after a step; each value is its wording in the log."""
 
-    GO_ON = ""
+    CONTINUE = ""
     STOP_TOGETHER = "together with the others"
     LEAVE = "leaving the others"
     GIVE_UP = "because the others are gone"
@@ -42,7 +42,9 @@ class Stop:
     """
 
     def __init__(self, settings: Experiment, mode: Mode, signals: Signals | ThreadSignals, log: Callable[[str], None]):
-        self._steps, self._mode, self._signals = settings.run.steps, mode, signals
+        self._steps = settings.run.steps
+        self._mode = mode
+        self._signals = signals
         self._is_site = settings.security.study is not None
         self.isolation = Isolation(settings, log)
         self.is_agreed = False
@@ -78,15 +80,15 @@ class Stop:
         self.isolation.note(step, company, now_s)
         self.is_agreed = self._mode.is_stopping(step)
 
-    def answer(self, step: int) -> Answer:
+    def answer(self, step: int) -> StopDecision:
         """The answer after the step that was noted last."""
         if step == self._steps:
-            return Answer.GO_ON
+            return StopDecision.CONTINUE
         if self.isolation.must_stop:
-            return Answer.GIVE_UP
+            return StopDecision.GIVE_UP
         if self._is_leaving:
-            return Answer.LEAVE
-        return Answer.STOP_TOGETHER if self.is_agreed else Answer.GO_ON
+            return StopDecision.LEAVE
+        return StopDecision.STOP_TOGETHER if self.is_agreed else StopDecision.CONTINUE
 
     def end(self, step: int) -> None:
         """Check the end after `step`. Raises IsolatedError if the worker is alone and no stop was requested."""

@@ -38,9 +38,9 @@ class Tracker(Protocol):
 
     def describe(self, name: str, kind: metrics.Kind) -> None: ...
 
-    def figures(self, step: int, values: Mapping[str, float]) -> None: ...
+    def scalars(self, step: int, values: Mapping[str, float]) -> None: ...
 
-    def picture(self, step: int, path: Path) -> None: ...
+    def image(self, step: int, path: Path) -> None: ...
 
     def close(self) -> None: ...
 
@@ -68,7 +68,7 @@ class Trackers:
             with self._guarded(name):
                 self._trackers[name] = _KINDS[name](settings, worker, run, step)
 
-    def figures(self, step: int, values: Mapping[str, object]) -> None:
+    def scalars(self, step: int, values: Mapping[str, object]) -> None:
         """Log all finite numbers among the values."""
         if not self._trackers:
             return
@@ -77,15 +77,15 @@ class Trackers:
         self._described.update(finite)
         for name, tracker in list(self._trackers.items()):
             with self._guarded(name):
-                tracker.figures(step, {_tag(key): value for key, value in finite.items()})
+                tracker.scalars(step, {_tag(key): value for key, value in finite.items()})
                 for metric in new:
                     tracker.describe(_tag(metric), metrics.kind_of(metric))
 
-    def picture(self, step: int, path: Path) -> None:
+    def image(self, step: int, path: Path) -> None:
         """Log a PNG file."""
         for name, tracker in list(self._trackers.items()):
             with self._guarded(name):
-                tracker.picture(step, path)
+                tracker.image(step, path)
 
     def close(self) -> None:
         for name, tracker in list(self._trackers.items()):
@@ -125,11 +125,11 @@ class _TensorBoard:
     def describe(self, name: str, kind: metrics.Kind) -> None:
         self._writer.add_text(name, _description(kind))
 
-    def figures(self, step: int, values: Mapping[str, float]) -> None:
+    def scalars(self, step: int, values: Mapping[str, float]) -> None:
         for name, value in values.items():
             self._writer.add_scalar(name, value, step)
 
-    def picture(self, step: int, path: Path) -> None:
+    def image(self, step: int, path: Path) -> None:
         import numpy as np
         from PIL import Image
 
@@ -157,10 +157,10 @@ class _Wandb:
     def describe(self, name: str, kind: metrics.Kind) -> None:
         self._run.summary[f"description/{name}"] = _description(kind)
 
-    def figures(self, step: int, values: Mapping[str, float]) -> None:
+    def scalars(self, step: int, values: Mapping[str, float]) -> None:
         self._run.log(dict(values), step=step)
 
-    def picture(self, step: int, path: Path) -> None:
+    def image(self, step: int, path: Path) -> None:
         import wandb
 
         self._run.log({"samples": wandb.Image(str(path))}, step=step)
@@ -185,13 +185,13 @@ class _Mlflow:
     def describe(self, name: str, kind: metrics.Kind) -> None:
         self._client.set_tag(self._run, f"description/{name}", _description(kind))
 
-    def figures(self, step: int, values: Mapping[str, float]) -> None:
+    def scalars(self, step: int, values: Mapping[str, float]) -> None:
         from mlflow.entities import Metric
 
         now_ms = int(1000 * time.time())
         self._client.log_batch(self._run, [Metric(name, value, now_ms, step) for name, value in values.items()])
 
-    def picture(self, step: int, path: Path) -> None:
+    def image(self, step: int, path: Path) -> None:
         self._client.log_artifact(self._run, str(path))
 
     def close(self) -> None:

@@ -38,7 +38,9 @@ def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_
 
 def _agreement(setup: Setup) -> dict[str, Any]:
     agreed = {key: value for key, value in degan.settings.agreed(setup.settings).items() if key != STUDY}
-    facts, found, names = dict(setup.facts), setup.found, list(setup.classes)
+    facts = dict(setup.facts)
+    found = setup.found
+    names = list(setup.classes)
     if isinstance(setup.settings.data.split, Own):
         digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
         facts["data (classes)"] = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"

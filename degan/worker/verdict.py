@@ -33,7 +33,8 @@ class _StoppedError(Exception):
 
 def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
     """Compute the verdict after the last step. The model is saved, so a failure is only a warning."""
-    settings, home = setup.settings, run / f"w{setup.worker}"
+    settings = setup.settings
+    home = run / f"w{setup.worker}"
     if not settings.run.has_verdict or step < choice.last_step(run, settings.run.steps):
         return
     next_line_s = 0.0
@@ -67,7 +68,8 @@ def say(verdict: Verdict, console: Console) -> None:
 
 
 def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None]) -> Verdict:
-    learner, evaluator = setup.learner, setup.evaluator
+    learner = setup.learner
+    evaluator = setup.evaluator
     if reason := baseline.why_not(setup.settings, len(setup.classes), learner.sample_shape):
         return Verdict(step=step, why_not=reason)
     # Forks and threads share one reading of the data; separate processes may each have their own.

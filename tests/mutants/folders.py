@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         "a symptom is logged again and again",
         "degan/worker/progress.py",
-        "self._told |= {each.what for each in new}",
+        "self._reported |= {each.what for each in new}",
         "pass",
         "tests/degan/worker/test_progress.py::test_each_symptom_is_one_warning",
     ),

@@ -65,7 +65,7 @@ MUTANTS = (
     Mutant(
         "only the first measures, also where models differ",
         "degan/worker/monitor.py",
-        "if self._has_own_view():",
+        "if self._evaluates():",
         "if self._mode.is_first():",
         LOOP + "test_a_worker_that_is_not_first_leaves_the_runs_pictures_alone",
     ),

@@ -92,7 +92,7 @@ class Fork:
 # --- the server -----------------------------------------------------------------------------------
 
 
-def _call(calls: Sequence[server.Call], tell: server.Tell) -> int:
+def _call(calls: Sequence[server.Call], tell: server.ReportExit) -> int:
     name, arguments, sys.path[:], folder, environment = pickle.loads(base64.b64decode(calls[0].words[0]))
     os.chdir(folder)
     os.environ.clear()

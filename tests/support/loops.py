@@ -25,7 +25,7 @@ from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.worker import describe, loop
 from degan.worker.process.origin import OWN_PROCESS
 from degan.worker.process.signals import Signals
-from degan.worker.progress import Moment
+from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
 from peers.types import Company
 from tests.support.learner_views import unlabelled
@@ -221,7 +221,7 @@ class Live:
         )
         self.resume_from = list(resume_from)
         self.at: dict[int, Callable[[], None]] = {}
-        self.moments: list[Moment] = []
+        self.moments: list[StepReport] = []
         self.begun_steps: list[int] = []
 
     def run(self) -> int:

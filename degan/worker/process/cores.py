@@ -35,7 +35,8 @@ class Cores:
     def __init__(
         self, log: Callable[[str], None], environment: Mapping[str, str] = os.environ, pool_threads: int | None = None
     ):
-        self._log, self._is_free = log, not any(environment.get(name) for name in VARIABLES)
+        self._log = log
+        self._is_free = not any(environment.get(name) for name in VARIABLES)
         # As of the newest call.
         self._workers = 0
         self._pool_threads = pool_threads

@@ -61,10 +61,10 @@ PREPARATION = 0
 # The poll interval for exited forks; not every Python has pidfds, which could wake the server.
 POLL_S = 0.02
 # Reports the exit code of a call whose process continues.
-Tell = Callable[[Call, int], None]
+ReportExit = Callable[[Call, int], None]
 
 
-def serve(connection: Connection, run: Callable[[Sequence[Call], Tell], int], is_apart: bool = False) -> None:
+def serve(connection: Connection, run: Callable[[Sequence[Call], ReportExit], int], is_apart: bool = False) -> None:
     """Fork the requested processes and report their exits, until the client closes the connection.
 
     Args:
@@ -177,7 +177,7 @@ def _serve_run(argv: list[str]) -> int:
     # The versions of the packages are looked up once.
     environment.describe([], {})
 
-    def run(calls: Sequence[Call], tell: Tell) -> int:
+    def run(calls: Sequence[Call], report_exit: ReportExit) -> int:
         if reason:
             os.execv(sys.executable, [sys.executable, "-m", "degan.worker", *calls[0].words])
         torch.set_num_threads(threads)
@@ -190,7 +190,7 @@ def _serve_run(argv: list[str]) -> int:
 
         if len(calls) == 1:
             return work(calls[0])
-        return group.run([group.Job(c.log, partial(work, c), partial(tell, c)) for c in calls])
+        return group.run([group.ThreadJob(c.log, partial(work, c), partial(report_exit, c)) for c in calls])
 
     # The garbage collector would write to every object, and so copy its page in each fork.
     gc.freeze()

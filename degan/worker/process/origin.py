@@ -19,7 +19,7 @@ class Origin(NamedTuple):
             own.
         stream: the standard error of a worker that is a thread; None for that of the process.
         settings: the experiment, where the process has read the file already.
-        data: the data, a `degan.worker.setup.DataSet`, where the process has read it already.
+        data: the data, a `degan.worker.setup.LoadedData`, where the process has read it already.
     """
 
     command_line: Sequence[str] = tuple(sys.orig_argv)

@@ -28,7 +28,8 @@ class Signals:
 
     def __init__(self, now: Callable[[], float] = time.monotonic):
         self.is_leaving = self.is_together = self.has_begun = False
-        self._now, self._left_at = now, 0.0
+        self._now = now
+        self._left_at = 0.0
         self._was_gentle = False
 
     def install(self, is_site: bool = False) -> None:
@@ -76,7 +77,8 @@ class ThreadSignals:
     """
 
     def __init__(self, process: Signals):
-        self._process, self.has_begun = process, False
+        self._process = process
+        self.has_begun = False
 
     @property
     def is_leaving(self) -> bool:

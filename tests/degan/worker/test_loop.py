@@ -348,7 +348,7 @@ def test_who_was_away_at_the_end_takes_the_model_of_others_only_where_all_end_al
 
 
 def test_pictures_come_by_the_clock_until_the_first_snapshot(live, monkeypatch):
-    monkeypatch.setattr(monitor, "FIRST_PICTURE_S", 1e-3)
+    monkeypatch.setattr(monitor, "FIRST_GRID_S", 1e-3)
     one = live(snapshot_every=3)
     one.run()
     steps = [int(path.stem[-6:]) for path in sorted(one.home.glob("fakes-*.png"))]

@@ -11,7 +11,7 @@ import pytest
 import config
 from degan.reports.text import duration
 from degan.worker import progress
-from degan.worker.progress import Moment, Progress, text_of
+from degan.worker.progress import Progress, StepReport, text_of
 
 
 class StandInConsole:
@@ -39,8 +39,8 @@ def made():
     return Progress(StandInConsole(), settings, lambda: clock.now_s), clock
 
 
-def moment(step: int, losses=None, live: int = 2, line=None, metrics=None) -> Moment:
-    return Moment(step, {} if losses is None else losses, live, line or {}, metrics or {})
+def moment(step: int, losses=None, live: int = 2, line=None, metrics=None) -> StepReport:
+    return StepReport(step, {} if losses is None else losses, live, line or {}, metrics or {})
 
 
 def test_an_evaluation_is_shown_instead_of_the_remaining_time(made):
