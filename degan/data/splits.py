@@ -160,7 +160,7 @@ def _by_shards(kind: Shards, labels: np.ndarray, workers: int, random: np.random
     count = kind.per_worker * workers
     if count > len(labels):
         raise DataError(
-            f"data.split.per_worker={kind.per_worker} for {workers} workers makes {count} cuts of only "
+            f"data.split.per_worker={kind.per_worker} for {workers} workers makes {count} slices of only "
             f"{len(labels)} samples; lower it or use fewer workers"
         )
     cuts = np.array_split(np.argsort(labels, kind="stable"), count)

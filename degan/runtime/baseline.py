@@ -223,7 +223,7 @@ class Judge:
             alone_training.fine_tune(self.settings, self.worker, self.shard, tuned, batches, validate, self.progress)
             yield personal.FINE_TUNED, tuned.modules[CLASSIFIER]
         except DivergedError:
-            user_code.warn("the fine-tuning has diverged, and is no candidate for the personal model")
+            user_code.warn("the fine-tuning diverged, so it is not a candidate for the personal model")
         blend = alone_training.learner_with(self.settings, evaluator, device, personal.blended(lone, joint))
         yield personal.BLEND, blend.modules[CLASSIFIER]
 

@@ -92,7 +92,7 @@ class ValidationBoard:
             if time.monotonic() > deadline:
                 names = ", ".join(map(str, sorted(missing)))
                 when = f"{self._settings.unit} {step}"
-                self._log(f"no validation figure of {when} has come from worker {names}; choosing without it")
+                self._log(f"no validation metric of {when} arrived from worker {names}; choosing without it")
                 break
             self._post(mine)
             time.sleep(poll_s)

@@ -78,7 +78,7 @@ class BestRound:
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
-                    f"{kind.word} is not finite on this worker's validation data, which then chooses nothing"
+                    f"{kind.word} is not finite on this worker's validation data, so it is ignored in choosing the best model"
                 )
 
         if before.step >= step:
@@ -112,7 +112,7 @@ class BestRound:
             whose = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
             self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{whose}")
         elif self._settings.run.patience:
-            self._log("warning: run.patience has had no effect, because no worker has had a validation figure")
+            self._log("warning: run.patience has had no effect, because no worker had a validation metric")
 
     @property
     def values(self) -> dict[str, Any]:

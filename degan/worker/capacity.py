@@ -33,7 +33,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
     """
     free = memory.free_bytes()
     if free is None:
-        return Finding("memory", WARN, "cannot be seen (no /proc/meminfo)")
+        return Finding("memory", WARN, "the free memory is unknown (no /proc/meminfo)")
 
     free += held_bytes
     least = workers * LEAST_VECTORS * 4 * values

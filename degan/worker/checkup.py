@@ -195,7 +195,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
     try:
         free = shutil.disk_usage(folder).free
     except OSError as error:
-        return Finding("disk", WARN, printable(f"cannot be seen ({where}: {error.strerror})"))
+        return Finding("disk", WARN, printable(f"the free space is unknown ({where}: {error.strerror})"))
     seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(wanted)}"
     if free < wanted:
         return Finding("disk", FAIL, seen, "choose another --out, or lower run.keep_checkpoints")

@@ -312,7 +312,8 @@ class Setup:
                     seed_libraries(seed, self.generators)
         except (ValueError, KeyError) as error:
             which = f"{self.settings.unit} {checkpoint.step}"
-            raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
+            fix = "resume with the run's own settings and code, or choose another --out"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}; {fix}") from None
         arrays = {n.removeprefix("mode."): t.numpy() for n, t in checkpoint.optimiser.items() if n.startswith("mode.")}
         return arrays, checkpoint.values["mode"]
 

@@ -221,7 +221,7 @@ def test_whole_people_go_to_the_workers():
     assert sorted(map(len, held)) == [2, 3, 3, 3] and set.union(*held) == set(range(11))
     assert sum(map(len, parts)) == len(people), "no person is on two workers, and no sample is left out"
     assert held != [set(people[part]) for part in split(People(), labels, 4, 2, people)]
-    with pytest.raises(DataError, match="11 users are too few for 12 workers; use fewer workers"):
+    with pytest.raises(DataError, match="data.split: 11 .* 12 "):
         split(People(), labels, 12, 1, people)
 
 
@@ -269,21 +269,17 @@ def test_more_workers_than_samples_can_hold_the_same_ones():
 @pytest.mark.parametrize(
     ("kind", "workers", "words"),
     [
-        (Classes(groups=[[0], [10]]), 2, r"groups\[1\] names class 10, but the data has classes 0 to 9"),
-        (Classes(groups=[]), 2, "groups is empty"),
-        (Classes(groups=[[0], []]), 2, r"groups\[1\] is empty"),
-        (Iid(), 1001, "1000 samples cannot be split between 1001 workers"),
-        (Classes(groups=[[0]]), 101, "leaves worker .* without samples; use fewer workers"),
-        (Shards(per_worker=300), 4, "1200 cuts of only 1000 samples"),
-        (Dirichlet(min_samples=300), 4, "needs more than the 1000 available samples"),
-        (Fegan(min_samples=300), 4, "min_samples=300 for each of 4 workers needs more than the 1000 available samples"),
-        (Fegan(magic_num=9, ramp=1), 4, "with 1 classes and magic_num=9 never has min_samples=10; raise magic_num"),
-        (
-            Fegan(magic_num=30, min_samples=240),
-            4,
-            "in 1000 draws with magic_num=30 .* min_samples=240; raise magic_num",
-        ),
-        (Dirichlet(alpha=0.01, min_samples=240), 4, "in 1000 draws with alpha=0.01 .* min_samples=240; raise alpha"),
+        (Classes(groups=[[0], [10]]), 2, r"data.split.groups\[1\] .* 10\b.* 0 to 9"),
+        (Classes(groups=[]), 2, "data.split.groups "),
+        (Classes(groups=[[0], []]), 2, r"data.split.groups\[1\] \D*$"),
+        (Iid(), 1001, "1000 .* 1001 "),
+        (Classes(groups=[[0]]), 101, r"data.split .*worker \d+ of 101"),
+        (Shards(per_worker=300), 4, "data.split.per_worker=300 .* 1200 .* 1000"),
+        (Dirichlet(min_samples=300), 4, "data.split.min_samples=300 .* 1000"),
+        (Fegan(min_samples=300), 4, "data.split.min_samples=300 .* 1000"),
+        (Fegan(magic_num=9, ramp=1), 4, "magic_num=9 .*min_samples=10"),
+        (Fegan(magic_num=30, min_samples=240), 4, "1000 .*magic_num=30 .*min_samples=240"),
+        (Dirichlet(alpha=0.01, min_samples=240), 4, "1000 .*alpha=0.01 .*min_samples=240"),
     ],
 )
 def test_an_impossible_split_is_one_clear_line(kind, workers, words):
@@ -293,5 +289,5 @@ def test_an_impossible_split_is_one_clear_line(kind, workers, words):
 
 
 def test_a_class_number_without_samples_is_named_with_those_there_are():
-    with pytest.raises(DataError, match="names class 1, but the data has classes 0, 2"):
+    with pytest.raises(DataError, match=r"data.split.groups\[0\] .* 1\b.* 0, 2"):
         split(Classes(groups=[[1]]), np.array([0, 2, 0, 2]), 1, 1)

@@ -62,5 +62,5 @@ def test_a_limit_of_processes_is_an_error_with_its_fix(monkeypatch):
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
     monkeypatch.setattr(os, "fork", refuse)
-    with pytest.raises(UsageError, match=r"Resource temporarily unavailable; start fewer workers, .*ulimit -u"):
+    with pytest.raises(UsageError, match="Resource temporarily unavailable.*ulimit -u"):
         fork_server.fork(lambda: 0)

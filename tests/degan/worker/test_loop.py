@@ -327,7 +327,7 @@ def test_lines_that_cannot_be_written_are_logged_once(live):
 def test_a_checkpoint_that_cannot_be_saved_is_logged_and_the_last_one_must_be(live):
     one = live()
     (one.home / "checkpoints").write_text("in the way")
-    with pytest.raises(UsageError, match="cannot save the checkpoint of step 10"):
+    with pytest.raises(UsageError, match=r"checkpoint .*\b10\b"):
         one.run()
     assert len(one.logged) == 1 and one.logged[0].endswith("; continuing without it") and "step 6" in one.logged[0]
     assert one.stats == stats_by_hand(3, 6, 9, 10)

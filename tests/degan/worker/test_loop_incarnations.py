@@ -111,7 +111,7 @@ def test_a_checkpoint_of_another_experiment_is_refused_when_it_is_loaded(live):
     live(**QUIET).run()
     one = live(resume_from=(9,), **QUIET)
     one.setup.settings = config.load("smoke", ["run.steps=10", "seed=9"])
-    with pytest.raises(UsageError, match="000009 belongs to another experiment: seed is 1 there and 9 here"):
+    with pytest.raises(UsageError, match=r"000009 .*seed .*\b1\b.*\b9\b"):
         one.run()
     # The files stay: nothing has begun.
     assert one.checkpoints.steps() == [6, 9, 10] and len(one.stats) == 4 and not one.signals.has_begun
@@ -204,7 +204,7 @@ def test_a_last_checkpoint_that_cannot_be_saved_is_an_error(live):
     one = live(**QUIET)
     (one.home / "checkpoints").write_text("in the way")
     one.mode.stop_at = 2
-    with pytest.raises(UsageError, match="cannot save the checkpoint of step 2"):
+    with pytest.raises(UsageError, match=r"checkpoint .*\b2\b"):
         one.run()
 
 

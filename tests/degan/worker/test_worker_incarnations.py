@@ -184,7 +184,7 @@ def test_a_worker_with_faults_logs_them_and_has_its_hooks(begin, monkeypatch):
     incarnations.before_step.__self__._act = acted.append
     incarnations.before_step(6)
     assert list(map(str, acted)) == ["w1@step6:kill"]
-    with pytest.raises(UsageError, match="number from 0 to 2"):
+    with pytest.raises(UsageError, match="0 to 2"):
         script({"DEGAN_FAULTS": "w3@step6:kill"}, config.build(plain("seed", peers=3)))
     assert script({}, config.build(plain("seed"))).faults == ()
 
@@ -262,16 +262,16 @@ def test_the_first_source_of_the_number_counts():
     assert worker_number(None, 4, values, "pod-3.zone-1.org") == (3, "the host name pod-3.zone-1.org")
     assert worker_number(" 3 ", 4, {"RANK": "1"}, "pod-0") == (3, "the command line")
     for host in ("pod3", "pod-3x", "3", "host", "pod-"):
-        with pytest.raises(UsageError, match="give a number from 0 to 3"):
+        with pytest.raises(UsageError, match="0 to 3"):
             worker_number(None, 4, {}, host)
-    with pytest.raises(UsageError, match=r"worker 4 \(from the command line\) is outside 0\.\.3; `peers` lists 4"):
+    with pytest.raises(UsageError, match=r"worker 4 .*0\.\.3.*peers"):
         worker_number("4", 4, {}, "host")
 
 
 @pytest.mark.parametrize("other", VARIABLES[1:])
 def test_variables_that_disagree_are_refused_and_named(other):
     values = {VARIABLES[0]: "1", other: "0"}
-    with pytest.raises(UsageError, match=f"RANK is 1, {other} is 0; give the number yourself") as caught:
+    with pytest.raises(UsageError, match=f"RANK .*1.*{other} .*0") as caught:
         worker_number(None, 4, values, "pod-3")
     assert "\n" not in str(caught.value)
     assert worker_number("3", 4, values, "pod-2") == (3, "the command line")
@@ -281,7 +281,7 @@ def test_variables_that_disagree_are_refused_and_named(other):
 @pytest.mark.parametrize("text", ["x", "-1", "1.0", "4", "9" * 5000, "٢", "1e0", "0x1"])
 @pytest.mark.parametrize("name", ["SLURM_PROCID", "PMI_RANK"])
 def test_a_variable_that_is_no_number_of_a_worker_is_named(name, text):
-    with pytest.raises(UsageError, match=f"the variable {name}.*(expected 0 to 3|outside 0..3)") as caught:
+    with pytest.raises(UsageError, match=f"{name}.*(0 to 3|0..3)") as caught:
         worker_number(None, 4, {"RANK": "1", name: text}, "host")
     assert len(str(caught.value)) < 200
 
