@@ -78,7 +78,7 @@ class BestRound:
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
-                    f"{kind.word} is not finite on this worker's validation data, so it is ignored in choosing the best model"
+                    f"{kind.word} is not finite on this worker's validation data, so it cannot select the best model"
                 )
 
         if before.step >= step:
