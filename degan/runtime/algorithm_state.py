@@ -35,7 +35,7 @@ STORED = tuple(map(np.dtype, ("bool", "uint8", "int8", "int16", "int32", "int64"
 
 
 class Form(msgspec.Struct, omit_defaults=True):
-    """How to make an attribute of its stored values.
+    """How to rebuild an attribute from its stored values.
 
     Attributes:
         kind: one of `KINDS`; `long` for an int beyond 64 bits, `deleted` for an attribute of `start` that is gone.
@@ -57,7 +57,7 @@ class State:
     """The state of one algorithm object.
 
     Args:
-        algorithm: before the author's code has run; the attributes that it has by now are no state.
+        algorithm: before any user code has run; the attributes that it has at this point are not state.
         name: of its class, for messages.
     """
 
@@ -157,7 +157,7 @@ def _value(form: Form, stored: np.ndarray) -> Any:
 
 
 def _in_place_of(first: Any, value: Any, form: Form) -> Any:
-    """A restored value as the successor of the one that `start` has made."""
+    """The restored value, written into the array from `start` or cast to its subclass where possible."""
     is_fillable = form.is_first and isinstance(first, np.ndarray) and first.flags.writeable
     if is_fillable and (first.shape, first.dtype) == (value.shape, value.dtype):
         first[...] = value

@@ -1,4 +1,4 @@
-"""The runner of `Algorithm`: the workers train without each other. One stops by itself, and misses nobody."""
+"""The runner of `Algorithm`: the workers train independently. Each stops by itself, and waits for nobody."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class AloneRunner(Runner):
         settings: the experiment.
         worker: this worker's number.
         learner: the learner that is trained.
-        log: called with one line for a person.
+        log: called with each log line.
     """
 
     bus: Bus | None = None

@@ -1,4 +1,4 @@
-"""The common parts of all modes on the wire: the bus, the agreement and its fingerprint, and the attack."""
+"""What all modes need to connect: the bus, the agreed values and their fingerprint, and injected attacks."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from peers.session.processes import is_dead
 from peers.vectors.graph import build
 from peers.wire.header import VERSION
 
-# The longest time for which a worker waits for its own Redis, where it waits for as long as it takes.
+# The timeout for a worker's own Redis with `bus.on_isolation: wait`: effectively unlimited.
 FOREVER_S = 1e7
 # See `norm_gate`.
 SPEED_RATIO = 10
-# How long `open_briefly` tries a relay that is away.
+# How long `open_briefly` retries an unreachable relay.
 BRIEF_S = 10.0
 
 
@@ -55,7 +55,7 @@ def open_bus(
 
     Args:
         may_take_over: whether to replace a live worker with this worker's number.
-        needs: of one worker, for the check that each node can serve the run; None for no check.
+        needs: the requirements of one worker, for the check that each node can serve the run; None for no check.
         peers: the workers that this one follows; None for all others.
         later: workers that it may follow in later rounds.
         home: the folder of this worker, for the record of what leaves it.
@@ -139,7 +139,7 @@ def visit_of(
     followed: int | None = None,
     worker: int | None = None,
 ) -> Visit:
-    """A visit of the node with this URL: the workers that share it, and their needs.
+    """What to check at the node with this URL: the workers that share it, and their requirements.
 
     Args:
         followed: how many workers each one follows, and is followed by; None for all others.
@@ -176,7 +176,7 @@ def _with_faults(bus: Bus, settings: Experiment) -> Bus:
 
 
 def begin_with(settings: Experiment) -> int | None:
-    """With how many workers a run begins or goes on; None for all of them, within the connect timeout."""
+    """How many workers a run needs to begin or continue; None for all of them, within the connect timeout."""
     if settings.bus.begin_with is None and settings.bus.on_isolation == "wait":
         return settings.workers
     return settings.bus.begin_with
@@ -189,7 +189,7 @@ def skips_failed_workers(settings: Experiment) -> bool:
 
 
 def norm_gate(settings: Experiment) -> float:
-    """`bus.norm_gate`, widened where the plain mean trains by the clock: a fast worker's change is honestly larger."""
+    """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is rightly larger."""
     if settings.has_epsilon:
         # The sums of a recipe differ in size from round to round.
         return 0.0
@@ -199,7 +199,7 @@ def norm_gate(settings: Experiment) -> float:
 
 
 def limits(settings: Experiment) -> dict[str, Any]:
-    """The limits within which a worker deals with its peers, by their names in `peers.options.Options`."""
+    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`."""
     bus = settings.bus
     # A worker that joins, or is in no cohort, waits for a whole round.
     training_s = optional(settings.mode).local_time_s or 0.0

@@ -1,4 +1,4 @@
-"""What a worker gives to its runner."""
+"""What a worker passes to its runner."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Context(NamedTuple):
     Attributes:
         settings, worker, learner: the experiment, this worker's number, and its learner.
         facts: values other than settings on which all workers must agree (the classes of the data).
-        peer_info: facts about this worker that its peers need: `samples`, and their `histogram` over the classes.
-        log: called with one line for the user.
+        peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
+        log: called with each log line.
         may_take_over: whether to replace a live worker with this worker's number.
         checks_nodes: whether each node is asked if it can serve the run; a later incarnation waits for its node.
-        needs: of one worker, for these checks; filled in by `degan.runtime.dispatch.build`.
+        needs: the requirements of one worker, for these checks; filled in by `degan.runtime.dispatch.build`.
         home: the folder of this worker in the run folder; None where there is none.
         evaluator: measures on the test samples.
         shard: this worker's samples.

@@ -1,4 +1,4 @@
-"""From the settings of an experiment to its runner."""
+"""Selects and builds the runner of an experiment."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from degan.training.protocol import Learner
 
 
 def runner_of(mode: ModeSettings) -> type[Runner]:
-    """The runner of an algorithm, whose settings derive from those of its class of the contract."""
+    """The runner of an algorithm, whose settings derive from those of its base class."""
     match mode:
         case Local():
             return AloneRunner

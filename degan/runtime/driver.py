@@ -1,7 +1,7 @@
 """An algorithm in its worker: its settings, its state in the checkpoints, and its errors.
 
-An algorithm may be a person's code, with a broad `except` in it. The end of a lease or a silent Redis passes through it
-as an exception that `except Exception` does not catch, and is raised again when the method is over.
+An algorithm may be user code with a broad `except`. So an expired lease or an unresponsive Redis passes through it as
+an exception that `except Exception` does not catch, and is raised again when the method has returned.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ class Sampler(Protocol):
 
 
 class InterruptedStep(BaseException):
-    """The step cannot go on. Not an `Exception`, so that an algorithm does not catch it by mistake."""
+    """The step cannot continue. Not an `Exception`, so that an algorithm does not catch it by mistake."""
 
 
 def class_of(settings: Experiment) -> type[Algorithm]:
-    """The class of the algorithm that the settings name. Raises UsageError: a person's own one was not given."""
+    """The class of the algorithm that the settings name. Raises UsageError: a custom one was not loaded."""
     mode = settings.mode
     if settings.has_epsilon:
         # It loads scipy, which other runs do not need.
@@ -73,13 +73,13 @@ def class_of(settings: Experiment) -> type[Algorithm]:
 class Driver:
     """Calls the methods of one algorithm.
 
-    Each call raises `UsageError` with the author's own line if the method fails, and `PeersError` if the other workers
+    Each call raises `UsageError` with the user's source line if the method fails, and `PeersError` if the other workers
     could not be reached, even if the method has caught that.
 
     Args:
         settings: the experiment.
         worker: this worker's number.
-        training: this worker's own part; also an attribute.
+        training: this worker's local training; also an attribute.
         exchange: the other workers of an `OnAll` or an `OnGraph`.
 
     Attributes:
@@ -100,7 +100,7 @@ class Driver:
         if kind.step is Algorithm.step and not issubclass(kind, OnRounds):
             raise UsageError(f"{self._name} has no method step")
         training.copies = not kind._is_zero_copy
-        # An author may write `__init__` in the place of `start`, and everything else is there already.
+        # The user may write `__init__` instead of `start`, so all attributes are set before it runs.
         self.algorithm = kind.__new__(kind)
         self.algorithm.worker, self.algorithm.workers = worker, settings.workers
         self.algorithm.uses_sgd = settings.optimiser.algorithm == "sgd"
@@ -119,9 +119,9 @@ class Driver:
             kind.__init__(self.algorithm)
 
     def begin(self, step: int, next_batch: Callable[[], Batch] | None) -> None:
-        """Begin a step, whose methods are then called; without `next_batch` one without data."""
+        """Begin a step, before its methods are called; without `next_batch` the step has no data."""
         self.algorithm.t = step
-        # The generator of the step before; a new one is made at its first use.
+        # Drop the previous step's random generator; a new one is created on first use.
         vars(self.algorithm).pop("random", None)
         steps = self._settings.run.steps
         self.algorithm.lr_share = share(self._settings.optimiser, min(max(step, 1), steps), steps)
@@ -129,7 +129,7 @@ class Driver:
         self.training.begin(next_batch)
 
     def provide(self, **attributes: object) -> None:
-        """Put values of the runner on the algorithm, under names that are no state."""
+        """Set attributes of the algorithm that are not part of its state."""
         vars(self.algorithm).update(attributes)
         self._state.exclude(attributes)
 
@@ -161,7 +161,7 @@ class Driver:
         return found
 
     def step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
-        """A whole step, in which the algorithm has one method; returns its figures."""
+        """Begin a step and call `Algorithm.step`; returns its losses and notes."""
         self.begin(step, next_batch)
         step_of: Callable[[], object] = self.algorithm.step
         with self._calling():
@@ -249,7 +249,7 @@ class Driver:
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
-        """Around a method of the algorithm: turn its error into one line that has the line of the author."""
+        """Around a method of the algorithm: turn its error into one line with the user's source line."""
         try:
             yield
         except (UsageError, PeersError, InterruptedStep, KeyboardInterrupt):
@@ -257,7 +257,7 @@ class Driver:
         except BaseException as error:  # `sys.exit` in an algorithm would end the worker as if it had finished.
             frames, text = traceback.extract_tb(error.__traceback__), " ".join(str(error).split())
             if isinstance(error, TypeError) and all(frame.filename == __file__ for frame in frames):
-                # Python has not even begun the method.
+                # The call itself has failed: the method has the wrong signature.
                 raise UsageError(f"{text}; degan.algorithms shows the arguments of each method") from None
             if (place := place_of(frames)) is None:
                 raise
@@ -280,7 +280,7 @@ class Driver:
 
 
 class Place(NamedTuple):
-    """A line of the author."""
+    """A line of user code."""
 
     file: str
     line: int | None
@@ -288,7 +288,7 @@ class Place(NamedTuple):
 
 
 def place_of(frames: traceback.StackSummary) -> Place | None:
-    """The innermost line of the author; None where there is none."""
+    """The innermost line of user code, or None."""
     own_frames = [frame for frame in frames if is_authors(frame.filename)]
     if not own_frames:
         return None
@@ -296,7 +296,7 @@ def place_of(frames: traceback.StackSummary) -> Place | None:
 
 
 def is_authors(file: str) -> bool:
-    """Whether a file is a person's own, and neither degan's nor a library's."""
+    """Whether a file is user code, and belongs to neither degan nor a library."""
     if file.startswith("<frozen"):
         return False
     libraries = [Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")]

@@ -19,7 +19,7 @@ from peers.types import Sought
 
 
 class FirstWeights:
-    """One worker's part in it.
+    """Posts or fetches the initial weights of one worker.
 
     Args:
         fingerprint: of the run.
@@ -44,13 +44,13 @@ class FirstWeights:
         return False
 
     def wait(self, peers: Mapping[int, str], lease_s: float, timeout_s: float, check: Callable[[], None]) -> None:
-        """As `take`, until they are there.
+        """Repeat `take` until the weights have arrived.
 
         Args:
-            check: called between two looks; raises the failure of another thread.
+            check: called between two polls; raises the failure of another thread.
 
         Raises:
-            StalledError: they have not come in time, or within a lease after a peer has gone.
+            StalledError: they have not arrived in time, or within a lease after a peer has gone.
         """
         deadline_s = time.monotonic() + timeout_s
         while not self.take(peers):

@@ -1,4 +1,4 @@
-"""The two networks of a GAN apart, for an algorithm whose networks learn from those of others.
+"""Separate access to the two networks of a GAN, for an algorithm whose networks learn from those of others.
 
     fakes = gan.make_fakes(2)                  where the generator is: two batches, as one vector
     gan.train_discriminator(real, fake)        where a discriminator is: one step on a batch of each
@@ -72,7 +72,7 @@ class Gan:
         self._losses_of_steps: list[float] = []
 
     def make_fakes(self, batches: int, labels: np.ndarray | None = None) -> np.ndarray:
-        """New samples of the generator: so many batches, one after the other.
+        """New samples of the generator: `batches` batches, concatenated.
 
         Args:
             labels: of a conditional pair, an integer for each sample. Here and in the next two methods None is the
@@ -94,9 +94,9 @@ class Gan:
         losses["d_loss"] = sum(self._losses_of_steps) / len(self._losses_of_steps)
 
     def feedback(self, fake: np.ndarray, labels: np.ndarray | None = None) -> np.ndarray:
-        """The gradient of the generator's loss at a batch of fakes, of the same size; the discriminator stays.
+        """The gradient of the generator's loss at a batch of fakes, of the same size; no weight changes.
 
-        Its running statistics take the fakes in, as in any step of a generator. Where the gradient is not finite the
+        The fakes update its running statistics, as in any generator step. Where the gradient is not finite the
         feedback is zeros.
         """
         before = self._learner.snapshot()
@@ -130,13 +130,13 @@ class Gan:
 
         Args:
             generators, discriminators: networks as vectors.
-            latents: float32 (samples, latent). Losses for the same ones compare.
+            latents: float32 (samples, latent). Losses are comparable only for the same latents.
             real: as many samples of the data; None where the discriminators' losses are not wanted.
             loss: as in the settings; None for theirs.
 
         Returns:
             Of the generators, float64 (generators, discriminators). Of the discriminators, the same transposed; without
-            `real` they are no losses.
+            `real` these values are meaningless.
         """
         makers = [self._vectors_of(GENERATOR, one) for one in generators]
         critics = [self._vectors_of(DISCRIMINATOR, one) for one in discriminators]
@@ -158,7 +158,7 @@ class Gan:
     def loss(
         self, network: str, real: Batch, latents: np.ndarray, rival: np.ndarray | None = None, loss: str | None = None
     ) -> float:
-        """The loss of one of this worker's networks for given latents; other arguments as of `duel`."""
+        """The loss of one of this worker's networks for given latents; other arguments as for `duel`."""
         return self._rivals.loss_of(network, real, torch.from_numpy(latents), self._opponent(network, rival), loss)
 
     def _opponent(self, network: str, rival: np.ndarray | None) -> Vectors | None:
@@ -185,7 +185,7 @@ class Gan:
         return found
 
     def weights(self, network: str) -> np.ndarray:
-        """The trained values of a network, without its running statistics; a copy."""
+        """The parameters of a network, without its running statistics; a copy."""
         return self._learner.parameters(self._sections[network]).copy()
 
     def load_weights(self, network: str, values: np.ndarray) -> None:

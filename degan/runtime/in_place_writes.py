@@ -1,8 +1,8 @@
 """Writes into `self.model` or `self.network(name)` of an algorithm.
 
-Both give a copy. An author who keeps it (`m = self.model`) owns it, and may change it without changing the networks.
-A copy that is dropped in the statement that read it is nobody's, so whatever was written into it is meant for the
-networks: by an assignment to a slice, by numpy, by torch, or by the author's own function.
+Both return a copy. Code that keeps it (`m = self.model`) owns it, and may change it without changing the networks.
+A copy that is dropped in the statement that read it has no owner, so whatever was written into it is meant for the
+networks: by an assignment to a slice, by numpy, by torch, or by a function of the user's.
 
 Such a copy is compared with the networks when it is dropped, and the values that differ are loaded. A copy that is
 kept, returned, or given to degan is never compared, so reading costs what it would without this module. The one
@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar, cast
 
 import numpy as np
 
-# So many values are compared at once; the result stays in the cache.
+# The number of values compared at once, so that the result stays in the CPU cache.
 BLOCK_VALUES = 1 << 16
 
 Result = TypeVar("Result")
@@ -56,8 +56,8 @@ class Copy:
 
     Attributes:
         values: its memory.
-        given: the array over that memory which the algorithm has got.
-        original: the values at the reading; None while the networks still have them.
+        given: the array over that memory which the algorithm has received.
+        original: the values when it was read; None while the networks still have them.
     """
 
     vector: Vector
@@ -70,7 +70,7 @@ class Writes:
     """The copies of one algorithm whose statement may not have ended yet.
 
     Args:
-        log: is told once of each line that writes.
+        log: called once for each source line that writes.
 
     Attributes:
         sees_changes: whether each change of the networks is announced by `before_change`.
@@ -93,7 +93,7 @@ class Writes:
         place = Place(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
         # A slice of this array keeps it alive, where that of a plain view would keep only `values` alive.
         given = np.asarray(values.data)
-        # In a loop this replaces the copy of the turn before, which has outlived its statement.
+        # In a loop this replaces the copy of the previous iteration, which has outlived its statement.
         watch = weakref.ref(given, lambda _: self._dropped(place))
         self._copies[place] = Copy(vector, values, watch, None if self.sees_changes else values.copy())
         return given
@@ -110,7 +110,7 @@ class Writes:
                 copy.original = np.concatenate(copy.vector.pieces())
 
     def unwatched(self, vectors: Result) -> Result:
-        """The result of a method, with each copy as the array that owns its memory; a pool takes no other back."""
+        """The result of a method, with each copy as the array that owns its memory, which a buffer pool requires."""
         if not self._copies or not isinstance(vectors, dict):
             return vectors
         owners = {id(copy.given()): copy.values for copy in list(self._copies.values())}

@@ -1,4 +1,4 @@
-"""A worker from its rendezvous to its end: its lease, the failures of its threads, and the closing.
+"""A worker from its rendezvous to its end: its lease, the failures of its threads, and the shutdown.
 
 The lease begins before the pattern of the exchange exists, because that needs the result of the rendezvous. A failure
 in between is kept, and raised as soon as the pattern has started.
@@ -59,7 +59,7 @@ class Meeting(Generic[Pattern]):
         near: the workers that this one meets; None for all peers of the bus.
         follows_all: whether these are all other workers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
-        peer_info: facts about this worker for its peers.
+        peer_info: metadata about this worker for its peers.
         is_awaited: whether peers wait for this worker's steps. If not, it outlives its lease and their end.
         sum_of: makes this worker's part in a sum over all sites.
     """
@@ -113,9 +113,9 @@ class Meeting(Generic[Pattern]):
         return self.rendezvous.lease
 
     def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:
-        """Take this worker's number, wait for the peers, and take the sum over all sites that the network may need.
+        """Claim this worker's number, wait for the peers, and compute the sum over all sites that the network may need.
 
-        Arguments and errors as of `Rendezvous.meet`; errors also as of `SumOverSites.gather`.
+        Arguments and errors as for `Rendezvous.meet`; errors also as for `SumOverSites.gather`.
         """
         self.rendezvous.claim(checkpoints)
         if self._sum is not None:
@@ -129,7 +129,7 @@ class Meeting(Generic[Pattern]):
         return start
 
     def _begin_alike(self, first: FirstWeights, start: Start) -> None:
-        """Take the common initial weights, or give them."""
+        """Fetch the common initial weights, or post them."""
         if start.kind != "together":
             # A joiner needs them only while no round has been merged; a replay cannot do without.
             if not first.take(start.incarnations) and start.kind == "replay":
@@ -165,7 +165,7 @@ class Meeting(Generic[Pattern]):
 
     @contextlib.contextmanager
     def joining(self) -> Iterator[None]:
-        """Around the fetch of a peer's state. Raises LeaseExpiredError: it did not come; meet the others again."""
+        """Around the fetch of a peer's state. Raises LeaseExpiredError: it did not arrive; meet the others again."""
         try:
             yield
         except (StalledError, BusError, MessageError) as error:

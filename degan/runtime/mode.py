@@ -27,7 +27,7 @@ class Mode(Protocol):
 
     Attributes:
         is_shared: at a sync point all workers hold the same model.
-        ends_alike: the workers end with one model, or nearly so. One that was away at the end takes that of another.
+        ends_alike: the workers end with one model, or nearly so. One that was absent at the end fetches it.
     """
 
     is_shared: bool
@@ -55,10 +55,10 @@ class Mode(Protocol):
         """
 
     def synchronise(self, step: int) -> bool:
-        """At a sync point: make the workers' models alike; False if this worker has no model of this step to show."""
+        """At a sync point: synchronise the workers' models; False if this worker has no model of this step to show."""
 
     def finish(self) -> None:
-        """After the last step: exchange and apply the rest."""
+        """After the last step: exchange and apply what is outstanding."""
 
     def leave(self, is_together: bool) -> None:
         """Stop before the end, alone or all together."""
@@ -120,4 +120,4 @@ class Runner(Mode):
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
-        """Check the settings that only the runner can judge, such as a file that they name. Raises UsageError."""
+        """Check the settings that only the runner can validate, such as a file that they name. Raises UsageError."""

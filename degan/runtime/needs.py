@@ -1,6 +1,6 @@
-"""The needs of one worker: bytes on its node's Redis and on the wire, computed from the settings.
+"""The resource requirements of one worker: bytes on its node's Redis and on the wire, computed from the settings.
 
-Each mode computes its own needs (`needs` beside the mode's class) from the layout and limits of its training. The
+Each runner computes them (`Runner.needs`) from the layout and limits of its training. The
 worker prints them at its start, and the doctor compares them with a node's memory.
 """
 
@@ -22,10 +22,10 @@ LEADERS = 3  # The number of workers that may lead, where the settings name none
 
 @dataclass(frozen=True)
 class Needs:
-    """The upper bounds of one worker's needs, in bytes.
+    """Upper bounds on one worker's requirements, in bytes.
 
     Attributes:
-        outbox_bytes: its streams and boards, full.
+        outbox_bytes: its streams and boards, when full.
         state_bytes: its state hash, from which a joiner reads.
         step_bytes: bytes that one peer reads from this worker in a step.
         vector_bytes: the trained vector, as float32.
@@ -72,7 +72,7 @@ def leaders_of(settings: Experiment) -> list[int]:
     """The workers that may lead, in their order."""
     leaders = in_rounds(settings.mode).leaders
     if leaders is None:
-        # Where any workers may be absent, any one may have the newest model.
+        # If workers may be absent, any of them may have the newest model.
         is_open = settings.bus.begin_with is not None or settings.bus.on_isolation == "wait"
         leaders = settings.workers if is_open else min(LEADERS, settings.workers)
     return list(range(leaders)) if isinstance(leaders, int) else list(leaders)

@@ -15,7 +15,7 @@ from peers.types import Company
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
-    """The bus of a worker. Arguments and errors as of `degan.runtime.connect.open_bus`."""
+    """The bus of a worker. Arguments and errors as for `degan.runtime.connect.open_bus`."""
     return open_bus(
         context.settings, context.worker, context.log, context.may_take_over, context.needs, peers, later, context.home
     )
@@ -30,7 +30,7 @@ class PeerRunner(Runner, Generic[Pattern]):
     Attributes:
         meeting: the lease, the rendezvous and the pattern; a subclass makes it.
         attack: of a byzantine worker; None for an honest one.
-        rounds_a_step: the rounds of the pattern in one step of the algorithm.
+        rounds_a_step: the number of rounds of the pattern in one step of the algorithm.
     """
 
     ends_alike = True

@@ -1,7 +1,7 @@
-"""The rehearsal: some steps of an algorithm alone, without networks and data, to see what it will send.
+"""The rehearsal: a dry run of a few steps of an algorithm, without networks or data, to find out what it sends.
 
-Nobody declares the vectors of an algorithm. A stand-in has the sizes of the learner and gives constants, so that the
-rehearsal is quick, leaves no trace, and finds an author's mistakes before the workers meet.
+An algorithm does not declare its vectors. A stand-in learner has the real sizes and returns constants, so the rehearsal
+is fast, has no side effects, and finds errors in user code before the workers meet.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
 from degan.training.protocol import Learner
 
-# Steps of a small algorithm; of a large one as many as make about so many values.
+# The number of steps for a small model; a large one gets as many as add up to about `VALUES` values.
 STEPS, VALUES = 8, 20_000_000
 
 Sizes = dict[str, int]
@@ -53,7 +53,7 @@ class Rehearsal(NamedTuple):
     learns: bool = False
 
 
-# Of workers that train alone.
+# For workers that train alone.
 NOTHING = Rehearsal({}, exchanges=0)
 
 
@@ -70,7 +70,7 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
         model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
         given, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
         return Rehearsal(given, answer=answer)
-    # degan's own algorithms send the same in each step.
+    # Built-in algorithms send the same in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)
 
@@ -124,7 +124,7 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
     mode, nobody = settings.mode, Nobody()
     vectors = names.of_model(learner.sizes, mode.optimiser_state == "average") if isinstance(mode, InRounds) else None
     training = Training(settings, stand_in, lambda line: None, vectors)
-    # A round by the clock would take its whole time here.
+    # A round with `local_time_s` would take its full time here.
     training.time_s = None
     training.on_repeat = stand_in.repeat
     driver = Driver(settings, 0, training, nobody)
@@ -204,7 +204,7 @@ def _rounds(
 
 
 def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:
-    """Some steps, and the end of a worker that gets no other's vectors. Raises UsageError."""
+    """Some steps, and the end of a worker that gets no vectors from others. Raises UsageError."""
     found: list[Sizes] = []
     for step in range(1, steps + 1):
         driver.step(step, next_batch)
@@ -216,7 +216,7 @@ def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], st
                 "the names and sizes must not depend on the step"
             )
     if mode.is_own:
-        # A mistake here would show after hours of training. The end of degan's own algorithms may take long.
+        # A mistake here would show after hours of training. The built-in `finish` methods may be slow.
         driver.begin(steps + 1, next_batch)
         driver.finish(_alone(vectors))
         driver.state()
@@ -243,7 +243,7 @@ def returned(name: str, method: str, vectors: Any) -> Sizes:
 
 
 def sizes_of(vectors: Any) -> Sizes:
-    """The number of values by name. Raises ValueError: these are no vectors by name."""
+    """The number of values by name. Raises ValueError: this is not a dict of vectors."""
     if not isinstance(vectors, Mapping) or not vectors:
         raise ValueError(
             f"expected vectors by name, got {'none' if isinstance(vectors, Mapping) else type(vectors).__name__}"

@@ -23,7 +23,7 @@ FEEDBACK = "feedback"
 
 
 class SplitStep:
-    """The pieces, with the networks of one worker; no weight changes here."""
+    """The parts of the step, on the networks of one worker; no weight changes here."""
 
     def __init__(self, pair: GanPair):
         self._pair = pair

@@ -1,4 +1,4 @@
-"""Stand-ins for the networks in a rehearsal: they have the sizes of a learner, compute nothing, and give constants."""
+"""Stand-in networks for a rehearsal: they have the sizes of a learner, compute nothing, and return constants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Counters, Learner, Part, Section, Step, Vectors
 
-# The value of everything that a stand-in gives. Zeros would make a ratio impossible.
+# The value of everything that a stand-in returns. Zeros would cause divisions by zero.
 CONSTANT = np.float32(1e-3)
 
 
@@ -109,7 +109,7 @@ class StandIn(Learner):
 
 
 class GanStandIn:
-    """In the place of both `degan.runtime.split_step.SplitStep` and `degan.research.cellular.opponents.Rivals`."""
+    """Stands in for both `degan.runtime.split_step.SplitStep` and `degan.research.cellular.opponents.Rivals`."""
 
     def __init__(self, learner: StandIn):
         self._sizes, self._sample_shape = learner.sizes, learner.sample_shape

@@ -1,4 +1,4 @@
-"""One trial of the user's loss, metrics and optimiser on real batches, to find mistakes before the workers meet."""
+"""A trial run of the user's loss, metrics and optimiser on real batches, to find errors before the workers meet."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from degan.training import loss_trial
 from degan.training.learner import GradientLearner
 from degan.training.protocol import Step
 
-# The guard skips a bad batch; a loss that is not finite on so many in a row never trains.
+# The guard skips a bad batch; a loss that is not finite on this many in a row will never train.
 BATCHES = 3
 
 
 def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
-    """Try the user's functions, if there are any. The learner and the shard are afterwards as before.
+    """Try the user's functions, if there are any. The learner and the shard are left unchanged.
 
     Raises:
         UsageError: one of them cannot be used, or not in this mode.

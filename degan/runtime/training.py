@@ -1,6 +1,6 @@
-"""This worker's own part of an algorithm: its networks as vectors, its data, and its local steps.
+"""The local side of an algorithm: its networks as vectors, its data, and its local steps.
 
-`Training` is what `degan.algorithms.Algorithm` asks for all that concerns no other worker. Every gradient passes the
+`Training` serves every call of `degan.algorithms.Algorithm` that involves no other worker. Every gradient passes the
 non-finite guard: a step without a usable gradient changes nothing.
 """
 
@@ -34,7 +34,6 @@ from degan.training.transfers import has_any, vector_to_device
 
 
 def new(size: int) -> np.ndarray:
-    """New memory for a vector."""
     return np.empty(size, np.float32)
 
 
@@ -44,10 +43,10 @@ class Training:
     Args:
         settings: the experiment; its mode has `updates` or `order`, and may have `local_steps`.
         learner: the networks that are trained.
-        log: called with one line for a person.
+        log: called with each log line.
         vectors: the names of the learner's vectors that `model` has; None for all trained values and statistics.
         steps: local steps of one `train`; None for those of the settings.
-        allocate: gives memory that the runner uses again, for the vectors of a `zero_copy` algorithm.
+        allocate: returns memory that the runner reuses, for the vectors of a `zero_copy` algorithm.
 
     Attributes:
         steps, time_s: how many local steps one `train` takes; or, unless None, for how long it takes them.
@@ -55,7 +54,7 @@ class Training:
         size, samples, sample_shape: of the learner.
         on_repeat: called when a batch is used again, which the arena counts as work.
         guard: counts the gradients that could not be used.
-        losses: the figures of this step by name; a note replaces the training's figure of the same name.
+        losses: the metrics of this step by name; a note replaces the training metric of the same name.
         noted: the names of all notes so far.
         taken: by section, the steps of its optimiser in this step of the algorithm.
         is_fresh: whether the newest gradient of this worker was usable, so that a result of zeros counts as well.
@@ -109,7 +108,7 @@ class Training:
         self._notes = {}
 
     def note(self, figures: Mapping[str, float]) -> None:
-        """As `Algorithm.note`. Raises ValueError, TypeError: one is no number."""
+        """As `Algorithm.note`. Raises ValueError, TypeError: a value is not a number."""
         for name, value in figures.items():
             if isinstance(value, str | complex | np.complexfloating) or np.ndim(value):
                 raise ValueError(f"{name} is a {type(value).__name__}; expected a number")
@@ -125,7 +124,7 @@ class Training:
         return new(size) if self.copies else self._allocate(size)
 
     def model(self, reader: FrameType | None = None) -> np.ndarray:
-        """As `Algorithm.model`, float32 (values,); `reader` is the author's frame, which may write into it."""
+        """As `Algorithm.model`, float32 (values,); `reader` is the frame of user code, which may write into it."""
         if reader is not None:
             return self.writes.watched(self.model(), Vector(self._pieces, self.load_model), reader)
         if self.vectors is not None:
@@ -135,7 +134,7 @@ class Training:
         return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
 
     def _pieces(self) -> list[np.ndarray]:
-        """The values of `model`; the weights are no copy."""
+        """The values of `model`; the weights are a view."""
         if self.vectors is not None:
             return [self.learner.view(name) for name in self.vectors]
         return [self.learner.parameters(self._whole), self.learner.statistics()]
@@ -161,7 +160,7 @@ class Training:
         return self.learner.statistics().size
 
     def change_weights(self, change: Callable[[np.ndarray | DeviceVector], object]) -> None:
-        """Let a function change the trained values where they are, without a copy."""
+        """Let a function change the parameters in place."""
         if (resident := self.learner.resident()) is not None:
             change(DeviceVector(resident[0]))
             return
@@ -170,7 +169,7 @@ class Training:
         self.learner.load_parameters(self._whole, weights)
 
     def to_device(self, values: np.ndarray) -> Any:
-        """As `Algorithm.to_device`. Raises ValueError: this is no vector."""
+        """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
         check_vector(values)
         resident = self.learner.resident()
         return values.copy() if resident is None else vector_to_device(values, resident[0].device)
@@ -181,7 +180,7 @@ class Training:
 
     @contextlib.contextmanager
     def counting(self, steps: int) -> Iterator[None]:
-        """A context in which the optimiser state in a loaded `model` is that after so many steps."""
+        """A context in which the optimiser state in a loaded `model` is that after `steps` steps."""
         self.counters = {names.network_of(name): steps for name in self.vectors or () if names.is_moment(name)}
         try:
             yield
@@ -209,7 +208,7 @@ class Training:
         return self.learner.rate
 
     def network(self, name: str, reader: FrameType | None = None) -> np.ndarray:
-        """As `Algorithm.network`; `reader` as of `model`. Raises ValueError: there is no such network."""
+        """As `Algorithm.network`; `reader` as for `model`. Raises ValueError: there is no such network."""
         if reader is not None:
             vector = Vector(lambda: list(map(self.learner.view, self._of(name))), functools.partial(self.load, name))
             return self.writes.watched(self.network(name), vector, reader)
@@ -237,7 +236,7 @@ class Training:
     # --- local steps --------------------------------------------------------------------------
 
     def _check_steps(self) -> None:
-        """Refuse to look into a pass that the learner takes as a whole. Raises ValueError."""
+        """Refuse access to single steps if the learner runs its own pass. Raises ValueError."""
         if self.learner.own_pass is not None:
             refuse_steps()
 
@@ -255,7 +254,7 @@ class Training:
                 yield self._batch
 
     def _data_for(self, seconds: float) -> Iterator[Batch]:
-        """The next batches, until a time is over; at least one."""
+        """The next batches, until `seconds` have passed; at least one."""
         began = time.monotonic()
         yield from self._batches(1)
         while time.monotonic() - began < seconds:
@@ -300,7 +299,7 @@ class Training:
     def _corrected_on_device(
         self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section
     ) -> torch.Tensor:
-        """Raises ValueError: the function gives something else than such a gradient."""
+        """Raises ValueError: the result differs from the gradient in type, shape or device."""
         resident = self.learner.resident()
         assert resident is not None, "the gradient is on an accelerator"
         weights = resident[0][slice(*section)]
@@ -317,7 +316,7 @@ class Training:
         self._check_steps()
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
-        # From a GPU it travels only here, where others need it.
+        # The gradient leaves the GPU only here, where peers need it.
         return self._readable(to_numpy(self._gradient(same_batch)))
 
     def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
@@ -342,7 +341,7 @@ class Training:
         vector = DeviceVector(gradient, self.guard.largest)
         change(vector)
         assert vector.bound is not None, "it had one before"
-        # The device is asked only where the bound leaves a doubt.
+        # Synchronise with the device only if the bound is inconclusive.
         is_usable = vector.bound < LARGEST / 2 or self.guard.allows_together(gradient)
         if is_usable and (self.is_fresh or vector.bound):
             self.learner.apply(self._whole, gradient)
@@ -350,11 +349,11 @@ class Training:
         return True
 
     def _readable(self, values: np.ndarray) -> np.ndarray:
-        """Memory of the learner as the algorithm may have it."""
+        """The learner's memory for the algorithm: a copy, unless that is `zero_copy`."""
         return values.copy() if self.copies else values
 
     def apply(self, gradient: np.ndarray) -> None:
-        """As `Algorithm.apply`. Zeros are no step, unless they are of this worker's own gradient."""
+        """As `Algorithm.apply`. Zeros cause no step, unless they are this worker's own gradient."""
         self._check_steps()
         check_vector(gradient)
         self.writes.before_change(gradient)
@@ -363,7 +362,7 @@ class Training:
             self.taken[self._whole] += 1
 
     def end(self) -> None:
-        """Update the moving average after the steps that were taken. Raises as `Variances.check`."""
+        """Update the EMA after the steps that were taken. Raises as `Variances.check`."""
         for section, steps in self.taken.items():
             self.learner.average(section, steps)
         self.variances.check()
@@ -382,5 +381,5 @@ def _form(values: torch.Tensor) -> str:
 
 
 def _writable(values: np.ndarray) -> np.ndarray:
-    """The values; a copy where torch would warn of an array that may not be written to."""
+    """The values; a copy of a read-only array, about which torch would warn."""
     return values if values.flags.writeable else values.copy()

@@ -23,7 +23,7 @@ class Unshared(Local, frozen=True, tag="local"):
 
 
 def as_run(settings: Experiment, learner: Learner) -> Experiment:
-    """The settings by which a runner trains this learner: the same ones, unless it shares no parameter."""
+    """The settings for the runner: unchanged, unless the learner shares no parameter."""
     if learner.size:
         return settings
     match mode := settings.mode:

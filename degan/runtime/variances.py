@@ -1,7 +1,7 @@
 """The check that an algorithm has not made a running variance of BatchNorm negative.
 
 `self.model` ends with the running statistics. A mean of variances is a variance, but momentum or any other
-extrapolation can pass zero. Training does not read them, so the losses look fine while every evaluation is NaN. Later
+extrapolation can cross zero. Training does not read them, so the losses look fine while every evaluation is NaN. Later
 steps may make the variance positive again, so it is logged at once, and an error only in the result of the last step.
 """
 
@@ -53,7 +53,7 @@ class Variances:
             self._log(f"{found}; {FIX if self._mode.is_own else OF_PEERS}")
 
     def check(self) -> None:
-        """As `warn`; in the last step also check the network that the run shows.
+        """As `warn`; in the last step also check the network that the run evaluates.
 
         A built-in algorithm only averages variances. There the cause is a peer or a codec, and a peer must not be able
         to stop this worker.
@@ -79,7 +79,7 @@ def _with_variances(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
 
 
 def _negative(layers: Mapping[str, nn.Module]) -> str:
-    """The first variance with which its layer gives NaN, in words; "" where there is none."""
+    """The first variance with which its layer gives NaN, as a message; "" if there is none."""
     variances = [getattr(layer, BUFFER).detach() for layer in layers.values()]
     if not variances or not torch.cat([one if one.dim() == 1 else one.reshape(-1) for one in variances]).min() < 0:
         return ""

@@ -1,1 +1,1 @@
-"""The arena: algorithms against each other, on simulated workers."""
+"""The arena: compares algorithms on simulated workers."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from degan.errors import UsageError
 from degan.reports import text
 
-# The kinds of work, by their attributes in a `Work`: the word, and a value as text.
+# The kinds of work, by their attributes in `Work`: the label, and the formatter.
 AXES: dict[str, tuple[str, Callable[[float], str]]] = {
     "batches": ("batches", text.whole_or_short),
     "received_bytes": ("bytes", text.octets),
@@ -25,8 +25,8 @@ class Work(NamedTuple):
     """Work that is done, or that a budget allows.
 
     Attributes:
-        batches: that a worker has computed on, as the mean of all. A second gradient on a batch counts again.
-        received_bytes: the payloads that a worker has received, as the mean of all.
+        batches: processed per worker, on average. A second gradient on a batch counts again.
+        received_bytes: the payload received per worker, on average.
         time_s: simulated.
     """
 
@@ -35,7 +35,7 @@ class Work(NamedTuple):
     time_s: float = math.inf
 
     def exceeds(self, budget: Work, tolerance: float = TOLERANCE) -> bool:
-        """Whether any kind of work is above the budget, by more than a share of it."""
+        """Whether any kind of work is above the budget, by more than the relative tolerance."""
         return any(used > allowed * (1 + tolerance) for used, allowed in zip(self, budget, strict=True))
 
     def __str__(self) -> str:

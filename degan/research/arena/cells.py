@@ -15,13 +15,13 @@ from degan.research.arena.conditions import Conditions
 from degan.settings import Experiment
 from degan.utils.atomic import write_whole
 
-# What is measured of every algorithm, by the words of `--by`.
+# What is measured of every algorithm, by the values of `--by`.
 MEAN, WORST, AVERAGED, OWN = "mean", "worst", "averaged", "own"
 MEASURES = {MEAN: "mean worker", WORST: "worst worker", AVERAGED: "averaged model", OWN: "own test data"}
 # Among a measure's scores while they are computed: the cost of the ranking metric on the validation part.
 VALIDATION = "validation cost"
 
-# By name; None, as JSON has it, for a value that is not finite.
+# By name; None, as in JSON, for a value that is not finite.
 Values = dict[str, float | None]
 
 
@@ -29,10 +29,10 @@ class Point(msgspec.Struct, frozen=True):
     """A run after a step.
 
     Attributes:
-        work: up to here.
-        workers: how many are there.
+        work: done so far.
+        workers: how many are alive.
         scores: the metrics, for each of `MEASURES` that the task has.
-        notes: the figures of `Algorithm.note`: the mean of the workers' newest ones.
+        notes: the values of `Algorithm.note`: the mean of the workers' latest ones.
         valid: by measure, the cost on the validation part, where the data has one; lower is better.
     """
 
@@ -53,9 +53,9 @@ class Result(msgspec.Struct, frozen=True):
     """A finished cell.
 
     Attributes:
-        metric: the name of the one that ranks.
-        failure: why the run has no end; empty where it has.
-        remarks: what a reader has to know of the run, each as the rest of a sentence that begins with its label.
+        metric: the name of the ranking metric.
+        failure: why the run did not finish; empty if it did.
+        remarks: caveats about the run, each as the rest of a sentence that begins with its label.
         shared: the variables and files through which the simulated workers may have shared values at no cost.
         reads: the digests of the files that the user's code has opened during runs, by path.
     """

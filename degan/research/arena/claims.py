@@ -1,6 +1,6 @@
-"""Claims that one algorithm beats another, and whether a comparison bears them out.
+"""Claims that one algorithm beats another, and whether a comparison supports them.
 
-A seed gives all algorithms the same split, first weights and deaths, so they are compared seed by seed. A claim holds
+A seed gives all algorithms the same split, initial weights and deaths, so they are compared seed by seed. A claim holds
 where its algorithm is ahead with every seed, and fails where it is ahead with none. The rival of the user's algorithm
 is the best of the tuned baselines and of their controls, so no choice of settings alone earns a claim.
 """
@@ -20,7 +20,7 @@ from degan.research.arena.standings import Standing, Standings, value_text
 from degan.settings.graph import kind_of
 
 HOLDS, FAILS, OPEN = "Holds", "Fails", "Open"
-# The algorithm of the library, what its paper compares it with, and by what; None for the measure that ranks.
+# The algorithm of the library, what its paper compares it with, and by what; None for the ranking measure.
 PUBLISHED = (
     ("scaffold", "fedavg", "batches"),
     ("fedprox", "fedavg", None),
@@ -35,9 +35,9 @@ PUBLISHED = (
     ("push_sum", "dpsgd", "time_s"),
 )
 SOONER = {"batches": "in fewer batches", "received_bytes": "with fewer bytes", "time_s": "in less simulated time"}
-# Within this share two figures are equal: rounding alone makes such differences.
+# Within this relative difference two results are equal: rounding alone makes such differences.
 TIE = 0.005
-# A side that has used this share more than the budget has had an advantage.
+# A side that exceeds the budget by this fraction has had an unfair advantage.
 OVERDRAWN = 0.05
 
 
@@ -46,7 +46,7 @@ class Claim(NamedTuple):
 
     Attributes:
         outcome: `HOLDS`, `FAILS` or `OPEN`.
-        sentence: what is true, with its figures.
+        sentence: the finding, with its numbers.
         terms: the budget, the work that both sides have done, and the settings in which they differ.
         rival: its label.
     """
@@ -72,7 +72,7 @@ def claims_of(standings: Standings) -> list[Claim]:
             continue
         pair, among = [by_name[name], by_name[other]], standings
         if by in AXES and not any(math.isfinite(cost) for one in pair for cost in standings.costs(one, by)):
-            # A target of these two alone.
+            # Derive a target from these two alone.
             among = Standings(pair, standings.measure, None)
         claims.append(_weighed(among, pair[0], pair[1], by or standings.measure, "its paper's claim"))
     return claims
@@ -114,7 +114,7 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
 
 def _weighed(standings: Standings, row: Standing, rival: Standing, by: str, why: str) -> Claim:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
-    # The rival may have arrived at any step since its point before.
+    # The rival may have arrived at any step since its previous point.
     soonest = [standings.arrival(result, by)[0] for result in rival.results] if by in AXES else theirs
     ahead, maybe = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
 
@@ -176,7 +176,7 @@ def _terms(row: Standing, rival: Standing) -> str:
 
 
 def setting_text(value: Any) -> str:
-    """The value of a setting for a reader."""
+    """The value of a setting, formatted for display."""
     if isinstance(value, float):
         return f"{value:.6g}"
     return value if isinstance(value, str) else json.dumps(value)

@@ -1,6 +1,6 @@
-"""The conditions of a simulated world: each worker's speed, bandwidth and delay, and when it is away.
+"""The conditions of a simulated world: each worker's speed, bandwidth and delay, and its outages.
 
-What always holds: the seed alone decides what is drawn, so all algorithms meet the same workers and the same deaths.
+Invariants: the seed alone decides what is drawn, so all algorithms meet the same workers and the same deaths.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from degan.errors import UsageError
 from degan.utils import text_files
 from degan.utils.seeds import spawn_seed
 
-# Workers die between these shares of the run.
+# Workers die between these fractions of the run.
 DEATHS = 0.1, 0.6
 # `1,500` and `1.500`: the mark may be a decimal point or a thousands separator.
 AMBIGUOUS = re.compile(r"\+?(?!0)\d{1,3}[.,]\d{3}")
@@ -27,13 +27,13 @@ TRUTHS = {"true": "1", "false": "0"}
 
 
 class Range(NamedTuple):
-    """A value for each worker, drawn between two: evenly on a logarithmic scale, or on a linear one from zero on."""
+    """A value for each worker, drawn from a range: log-uniform, or uniform if the range starts at zero."""
 
     low: float
     high: float
 
     def at(self, share: float) -> float:
-        """The value at a share of the way from low to high."""
+        """The value at a fraction of the way from low to high."""
         if self.low == self.high:
             return self.low
         return float(self.low * (self.high / self.low) ** share) if self.low else self.high * share
@@ -46,7 +46,7 @@ class Machine(NamedTuple):
     """A worker's machine at one time.
 
     Attributes:
-        speed: batches a second.
+        speed: batches per second.
         bandwidth: Mbit/s, in each direction.
         delay: milliseconds until its messages arrive.
         up: 0 while it is away.
@@ -67,10 +67,10 @@ class Change(NamedTuple):
 
 
 class Conditions(NamedTuple):
-    """The world as a person asks for it.
+    """The conditions that the user has asked for.
 
     Attributes:
-        speed, bandwidth, delay: as of `Machine`.
+        speed, bandwidth, delay: see `Machine`.
         deaths: the share of the workers that die.
         away: the share of the run after which a dead worker returns; 1 for never.
         trace: changes in the order of their times.
@@ -84,7 +84,7 @@ class Conditions(NamedTuple):
     trace: tuple[Change, ...] = ()
 
     def dying(self, workers: int) -> int:
-        """How many workers die: at least one where any are to, and never all."""
+        """How many workers die: at least one if `deaths` is set, and never all."""
         return min(workers - 1, max(1, round(self.deaths * workers))) if self.deaths else 0
 
 
@@ -139,7 +139,7 @@ def read_range(name: str, given: str) -> Range:
 
 
 def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
-    """The rows of a table with a line of titles; an empty cell changes nothing. Raises UsageError."""
+    """The rows of a table with a header line; an empty cell changes nothing. Raises UsageError."""
     content = text_files.read(path, str(path))
     rows = [(line, cells) for line, cells in text_files.rows(content, str(path)) if cells]
     titles = [title.lower() for title in rows[0][1]] if rows else []
@@ -147,7 +147,7 @@ def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
     if "worker" not in titles or not set(titles) <= {"worker", *optional} or len(set(titles)) < len(titles):
         raise UsageError(f"{path}: the first line must name the columns: worker, and any of {', '.join(optional)}")
     marks = {mark for _, cells in rows[1:] for cell in cells if (mark := _decimal_mark(cell))}
-    # Only commas between the cells show that the decimal point is no comma.
+    # Only a comma as the delimiter proves that the decimal mark is not a comma.
     has_commas = "," in content.split("\n")[rows[0][0] - 1]
     changes = []
     for line, cells in rows[1:]:
@@ -167,7 +167,7 @@ def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
 
 
 def _decimal_mark(cell: str) -> str:
-    """The decimal point that a number shows its file to have; "" where it shows none."""
+    """The decimal mark of a file, as far as this number reveals it; "" if it does not."""
     marks = re.findall("[.,]", cell)
     if not marks or AMBIGUOUS.fullmatch(cell):
         return ""

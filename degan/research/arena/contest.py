@@ -1,6 +1,6 @@
 """The runs of a comparison: the same budget and as many trials for each entry, then its best settings on all seeds.
 
-The trials have a seed of their own, so that the luck of the choice is in no result. Then come the controls: for each of
+The trials have a seed of their own, so that selection bias enters no result. Then come the controls: for each of
 the user's algorithms, each baseline of its family runs once more, with that algorithm's rate and settings. A copy of a
 baseline equals its control, whatever its name and its defaults are.
 """
@@ -56,9 +56,9 @@ class Plan(NamedTuple):
 
     Attributes:
         factors: of the task's learning rates, ascending.
-        trials: the most runs in which an entry is tuned.
+        trials: the maximum number of tuning runs of an entry.
         measure: by which the entries are tuned and ranked.
-        at_once: runs.
+        at_once: the number of parallel runs.
     """
 
     factors: Sequence[float]
@@ -73,7 +73,7 @@ class Contest:
 
     Args:
         budget: of each run.
-        points: how often a run is measured; None for the usual.
+        points: how often a run is measured; None for the default.
         words: the command line, from which a new process builds the same contest.
 
     Raises:
@@ -122,7 +122,7 @@ class Contest:
         }
 
     def ranks_by_share(self) -> bool:
-        """Whether the metric that ranks is known to be between 0 and 1."""
+        """Whether the ranking metric is known to be between 0 and 1."""
         # A GAN's first measurement may train a classifier, after which there can be no forks.
         return self._entries[0].settings.classifier is not None and kind_of(self._simulator.metric).unit == "share"
 
@@ -262,7 +262,7 @@ class Contest:
                     yield number, challenger.cell.label, choice
 
     def _batches_an_exchange(self, cell: Cell) -> int:
-        """The local steps that an algorithm really takes; it may have a loop of its own in the place of `train`."""
+        """The local steps that an algorithm really takes; it may have a loop of its own instead of `train`."""
         self._use(cell.code)
         learner = self._simulator.learner
         with CustomState(self._files[cell.code]).untouched():

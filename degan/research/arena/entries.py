@@ -1,4 +1,4 @@
-"""The entries of a comparison, from the words of a command line: a file, a name, or `LABEL=name:setting=value,...`."""
+"""The entries of a comparison, from command-line arguments: a file, a name, or `LABEL=name:setting=value,...`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Entry(NamedTuple):
     """One algorithm with its settings.
 
     Attributes:
-        label: for readers.
+        label: for display.
         code: as given to `--code`; None without a file.
         given: the keys within `mode` that the command line sets; they are not tuned.
     """
@@ -45,7 +45,7 @@ def task_file(task: str) -> Path:
 
 
 def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Entry]:
-    """The algorithms of the files, and the named ones; all baselines where no word names one.
+    """The algorithms of the files, and the named ones; all baselines if no argument names one.
 
     Args:
         overrides: as given to `--set`. One of `mode` is for each algorithm that has this setting.
@@ -119,7 +119,7 @@ def _entry(label: str, task: Path, name: str, overrides: Sequence[str], own: Seq
             f"{name} makes its result from a run's files, and is not simulated; use python -m launch sweep"
         )
     known, published = set(mode.__struct_fields__), algorithms.own_defaults(mode)
-    # A graph of its own is what makes such an algorithm.
+    # Such an algorithm is defined by its graph.
     known -= published & {"graph"}
     chosen = [override for override in overrides if _mode_key(override) in (None, *known)]
     chosen += [f"mode.{setting}" for setting in own]

@@ -24,7 +24,7 @@ from degan.utils.atomic import write_whole
 
 PAGE, CSV, LATEX, MARKDOWN = "arena.html", "arena.csv", "arena.tex", "arena.md"
 AXIS_TITLES = {"batches": "batches of a worker", "received_bytes": "bytes to a worker", "time_s": "simulated time"}
-# The columns of the metric that ranks; the mean's has the metric's name. Those of another metric begin with its name.
+# The columns of the ranking metric; the mean's is named after the metric. Other metrics add their name as a prefix.
 COLUMNS = {WORST: "worst_worker", AVERAGED: "averaged_model", OWN: "own_data"}
 ESCAPES = str.maketrans(
     {sign: f"\\{sign}" for sign in "%&#_${}"}
@@ -87,7 +87,7 @@ def _csv(standings: Standings) -> str:
 
 
 def _as_text(cell: str) -> str:
-    """A cell that no spreadsheet takes for a formula."""
+    """Escape a cell, so that no spreadsheet reads it as a formula."""
     return f"'{cell}" if cell.startswith(("=", "+", "-", "@", "\t", "\r")) else cell
 
 

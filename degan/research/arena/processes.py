@@ -1,8 +1,8 @@
 """Jobs in several processes, none of which outlives this one.
 
 A fork shares this process's libraries and data, and does one job. A new process (`degan.cli.arena_child`) loads
-them itself, which takes seconds, so it does job after job. Both get a job as JSON and answer with an error or with
-nothing.
+them itself, which takes seconds, so it is reused for several jobs. Both get a job as JSON and answer with an error or
+with nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Job(NamedTuple):
     """A cell as any process of the contest can find it: an entry's number, what is varied, and the result's file.
 
     Attributes:
-        factor, changes: as of `degan.research.arena.tuning.Choice`.
+        factor, changes: see `degan.research.arena.tuning.Choice`.
         is_trial: whether only the end is measured.
     """
 

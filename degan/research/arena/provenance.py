@@ -28,10 +28,10 @@ import torch
 
 from degan import HOME
 
-# A larger file counts by its size and its time.
+# A larger file is identified by its size and modification time.
 MOST_HASHED_BYTES = 64 * 1024**2
 PACKAGES = "degan", "peers"
-# No results depend on files there, or the versions stand for them.
+# No results depend on files there, or version numbers cover them.
 FOREIGN: tuple[str | Path, ...] = (
     *(HOME / name for name in (*PACKAGES, "launch", "config")),
     *(Path(sys.prefix, "lib"), Path(sys.base_prefix, "lib")),
@@ -45,7 +45,7 @@ NOT_RECORDED = HOME / "degan" / "data", *(Path(torch.__file__).with_name(name) f
 
 @functools.cache
 def of_degan() -> str:
-    """The digest of degan's source, whatever its version says, and of the versions that compute for it."""
+    """The digest of degan's source, whatever its version says, and of the versions of its libraries."""
     files = [file for package in PACKAGES for file in sorted((HOME / package).rglob("*.py"))]
     versions = sys.version_info[:2], torch.__version__, np.__version__
     return _digest([repr(versions), *map(_of_file, files)])
@@ -66,7 +66,7 @@ def of_code(files: Iterable[Path]) -> str:
 
 
 def of_weights(networks: Iterable[torch.nn.Module]) -> str:
-    """The digest of the first weights, wherever they were loaded from."""
+    """The digest of the initial weights, wherever they were loaded from."""
     digest = hashlib.sha256()
     for network in networks:
         for tensor in network.state_dict().values():
@@ -148,7 +148,7 @@ def are_unchanged(digests: Mapping[str, str]) -> bool:
 
 @functools.cache
 def recorded() -> set[Path]:
-    """All files that `recording` has met in this process."""
+    """All files that `recording` has seen in this process."""
     return set()
 
 
@@ -182,7 +182,7 @@ def _nodes(file: Path) -> list[ast.AST]:
 
 
 def _imported(nodes: list[ast.AST]) -> list[str]:
-    """The first parts of the names in absolute imports. A relative import stays in its package, which counts whole."""
+    """The first parts of the names in absolute imports. Relative ones stay in a package, which is hashed entirely."""
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
     return sorted({name.partition(".")[0] for name in names} - {*PACKAGES, "__main__"})
@@ -192,7 +192,7 @@ def _places(name: str, importer: Path) -> list[Path]:
     """The file of a module, or the folders of a package, without importing it."""
     spec = PathFinder.find_spec(name, [str(importer.parent)])
     if spec is None or spec.origin is None:
-        # A plain folder beside the file gives way to an installed package.
+        # A plain folder beside the file has lower precedence than an installed package.
         with contextlib.suppress(ImportError, ValueError):
             spec = importlib.util.find_spec(name) or spec
     if spec is None:
@@ -210,7 +210,7 @@ def _of_file(file: Path) -> str:
 
 
 def _stamp(path: Path) -> str:
-    # The time of a folder changes with its `__pycache__`.
+    # The modification time of a folder changes with its `__pycache__`.
     file = path / "__init__.py" if path.is_dir() else path
     return f"{path.name} {file.stat().st_size} {file.stat().st_mtime_ns}" if file.exists() else path.name
 

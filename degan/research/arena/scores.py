@@ -48,7 +48,7 @@ def metrics_of(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator) -
 
 
 def own_test_samples(train: Source, held: np.ndarray, test: Source, pool: np.ndarray) -> np.ndarray:
-    """The test samples that are like a worker's data: of the same people, or else with the same shares of the classes.
+    """The test samples that match a worker's data: of the same subjects, or else with the same class distribution.
 
     Args:
         held: the worker's samples of `train`.
@@ -72,7 +72,7 @@ class Scorer:
     """Measures the workers of one world.
 
     Args:
-        measured: how many workers' own models are measured; those that are never away come first.
+        measured: how many workers' own models are measured; those without outages come first.
         build: makes another learner, for the averaged model.
     """
 
@@ -91,7 +91,7 @@ class Scorer:
         self._known: dict[tuple[int, bytes], Scores] = {}
 
     def _parts_of(self, worker: Worker) -> Parts | None:
-        """The held-out cases that are like a worker's data; None without such test cases."""
+        """The held-out cases that match a worker's data; None without such test cases."""
         if not isinstance(self._evaluator, TaskEvaluator):
             return None
         held = self._world.parts[worker.number]
@@ -142,7 +142,7 @@ class Scorer:
 
 
 def _scores(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator, parts: Parts | None = None) -> Scores:
-    """The metrics that are one number, on these parts or on the whole ones."""
+    """The scalar metrics, on these cases or on all."""
     with learner.observed():
         if isinstance(evaluator, TaskEvaluator):
             test, valid = parts or (evaluator.test, evaluator.valid)

@@ -35,7 +35,7 @@ from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
 MEASURED, GAN_MEASURED = 16, 2
-# Deaths are at shares of a run, so a shorter run may exceed its time again. Whatever it takes, `OnEnd` sends as much.
+# Deaths are at fractions of a run, so a shorter run may exceed its time again. `OnEnd` sends as much at any length.
 MOST_ATTEMPTS = 4
 
 
@@ -47,7 +47,7 @@ class Simulator:
         valid: the validation part; None without one.
 
     Attributes:
-        learner: on the CPU, for a look at its sizes.
+        learner: on the CPU, only for its sizes.
     """
 
     def __init__(self, settings: Experiment, source: Source, valid: Source | None = None):
@@ -61,7 +61,7 @@ class Simulator:
 
     @cached_property
     def metric(self) -> str:
-        """The name of the metric that ranks. On first use the evaluator reads test data, and may train a classifier."""
+        """The name of the ranking metric. On first use the evaluator reads test data, and may train a classifier."""
         if self._has_utility:
             return UTILITY.key
         metric = deciding(metrics_of(self.learner, self._evaluator))
@@ -92,14 +92,14 @@ class Simulator:
                 f"reads {shared[0] if len(shared) == 1 else f'{len(shared)} files such as {shared[0]}'}, written "
                 "during the run. All simulated workers share files, unlike real ones, and no bytes are counted for it"
             )
-        # A result that has met two versions of a file is never reused.
+        # A result that has seen two versions of a file is never reused.
         digests = {provenance.as_text(file): "" if file in written else digest for file, digest in reads.items()}
         return msgspec.structs.replace(result, remarks=remarks, shared=result.shared + shared, reads=digests)
 
     def _within_budget(self, cell: Cell, files: Collection[Path]) -> Result:
         steps, metric, has_costly_end = cell.settings.run.steps, self.metric, False
         for _ in range(MOST_ATTEMPTS):
-            # The workers of the run before refer to each other.
+            # The workers of the previous run have reference cycles.
             gc.collect()
             custom = CustomState(files)
             try:

@@ -1,4 +1,4 @@
-"""The figures of a comparison. Each is a cost: lower is better, and a run that fails or never arrives is infinite."""
+"""The results of a comparison as costs: lower is better, and a run that fails or misses the target costs infinity."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from degan.research.arena.budget import AXES, Work
 from degan.research.arena.cells import MEASURES, Cell, Result
 from degan.storage.runs.metrics import is_lower_better, kind_of
 
-# The default target is this share short of what the middle algorithm ends with.
+# The default target is this fraction short of the median algorithm's final value.
 SHORT_OF = 0.1
 
 
@@ -37,7 +37,7 @@ def tuned(result: Result, measure: str) -> float:
 
 
 def value_text(metric: str, value: float) -> str:
-    """A value of a metric for a reader."""
+    """A value of a metric, formatted for display."""
     if not math.isfinite(value):
         return text.DASH
     return f"{value:.1%}" if kind_of(metric).unit == "share" else text.short(value)
@@ -94,13 +94,13 @@ class Standings:
         self.target = float(f"{self.sign * (middle + SHORT_OF * abs(middle)):.2g}") if target is None else target
 
     def costs(self, row: Standing, by: str) -> list[float]:
-        """By seed: the last value's cost for one of `MEASURES`; for one of `AXES` how much the target has taken."""
+        """By seed: the last value's cost for one of `MEASURES`; for one of `AXES` the work to reach the target."""
         if by in MEASURES:
             return [final(result, by) for result in row.results]
         return [self.arrival(result, by)[1] for result in row.results]
 
     def arrival(self, result: Result, axis: str) -> tuple[float, float]:
-        """The work to the target: after the first step since the point before, and at the first point that has it."""
+        """Bounds on the work to the target: one step after the previous point, and the first point that reaches it."""
         step, before = 0, 0.0
         for point in result.points:
             work = getattr(point.work, axis)
@@ -110,7 +110,7 @@ class Standings:
         return math.inf, math.inf
 
     def cost_text(self, cost: float, by: str) -> str:
-        """A cost for a reader."""
+        """A cost, formatted for display."""
         if by in MEASURES:
             return value_text(self.metric, self.sign * cost) if math.isfinite(cost) else "failed"
         return AXES[by][1](cost) if math.isfinite(cost) else "never"

@@ -14,7 +14,7 @@ from degan.research.arena.claims import claims_of, original_of, setting_text
 from degan.research.arena.standings import Standing, Standings, value_text
 from degan.settings.graph import kind_of
 
-# The titles, and then a line for each row of `shown`.
+# The header, and then a line for each row of `shown`.
 Lines = list[list[str]]
 
 
@@ -25,7 +25,7 @@ def shown(standings: Standings) -> list[Standing]:
 
 
 def scores(standings: Standings) -> Lines:
-    """The metric that ranks, by each measure."""
+    """The ranking metric, by each measure."""
     lines = [["algorithm", "rate", *(MEASURES[measure] for measure in standings.measures), "settings"]]
     for row in shown(standings):
         spreads = [standings.spread(standings.costs(row, measure), measure) for measure in standings.measures]
@@ -44,7 +44,7 @@ def costs(standings: Standings) -> Lines:
 
 
 def others(standings: Standings) -> Lines:
-    """The other metrics by the measure that ranks, and the noted figures, after the last step."""
+    """The other metrics by the ranking measure, and the noted values, after the last step."""
     rows, measure = shown(standings), standings.measure
     metrics, notes = [name for name in metric_names(rows) if name != standings.metric], note_names(rows)
     lines = [["algorithm", *map(text.word, metrics), *notes]]
@@ -59,7 +59,7 @@ def others(standings: Standings) -> Lines:
 
 
 def brief(standings: Standings) -> Lines:
-    """For a terminal: the medians, with the range of the measure that ranks alone, and the work."""
+    """For a terminal: the medians, with the range of the ranking measure only, and the work."""
     head, *lines = scores(standings)
     for line, row in zip(lines, shown(standings), strict=True):
         for column, measure in enumerate(standings.measures, start=2):
@@ -82,7 +82,7 @@ def metric_names(rows: Sequence[Standing]) -> list[str]:
 
 
 def note_names(rows: Sequence[Standing]) -> list[str]:
-    """The training losses, and the figures of `Algorithm.note`."""
+    """The training losses, and the values of `Algorithm.note`."""
     return sorted({name for point in points_of(rows) for name in point.notes})
 
 
@@ -124,7 +124,7 @@ def sentences(standings: Standings) -> list[str]:
 
 
 def remarks(standings: Standings) -> list[str]:
-    """What the figures do not show."""
+    """Caveats that the tables do not show."""
     found = [
         f"Identical: {row.cell.label} has the same results as {one.cell.label}." for row, one in _copies(standings)
     ]

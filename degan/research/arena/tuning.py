@@ -1,4 +1,4 @@
-"""The search for an algorithm's best settings, one setting after the other. No I/O.
+"""The search for an algorithm's best settings, by coordinate descent. No I/O.
 
 It begins with the algorithm's defaults, and tries all learning rates. With the best one it tries the values of the
 first key setting, then those of the next, and then the rates again. It ends when its trials are used up, or when a
@@ -42,7 +42,7 @@ class Search:
         factors: of the learning rates.
         first: the defaults of the key settings, by key.
         space: the values to try, by key.
-        trials: the most runs.
+        trials: the maximum number of runs.
         is_valid: whether the settings of a choice fit together.
 
     Attributes:

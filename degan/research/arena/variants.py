@@ -45,7 +45,7 @@ def with_steps(settings: Experiment, steps: int) -> Experiment:
 
 
 def family(settings: Experiment) -> type[ModeSettings]:
-    """The settings of the contract's class, or of the mode, that an algorithm derives from."""
+    """The settings of the base class, or of the mode, that an algorithm derives from."""
     return next(base for base in type(settings.mode).__mro__ if base in algorithms.BASES.values())
 
 

@@ -1,4 +1,4 @@
-"""Attacks on what the neighbours of a run were sent: one file an attack, named as its kind.
+"""Attacks on what the neighbours of a run were sent: one module per attack, named after its kind.
 
 To add an attack: a module of its name here with a function `attack(evidence)` that yields findings, a line in `KINDS`,
 and a function `refusal(settings)` where the attack does not fit every run.

@@ -1,4 +1,4 @@
-"""Membership by the mean of a worker's vectors over time: noise that is fresh in each step averages out.
+"""Membership inference from the mean of a worker's vectors over time: noise that is fresh in each step averages out.
 
 One neighbour is enough for this. The weights of several steps are averaged, from the newest step back, and the mean is
 attacked as one vector. The mean has a small part of the noise, and an older model.

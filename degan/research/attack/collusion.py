@@ -1,4 +1,4 @@
-"""Membership by several neighbours that put their vectors of one worker together, where each gets noise of its own.
+"""Membership inference by colluding neighbours, each of which gets a worker's vector with different noise.
 
 The noises of `zip` cancel in the mean of the network. All neighbours of a worker together therefore have its weights
 without noise, unless `own_noise` keeps a part of the noise at the worker.
@@ -20,7 +20,7 @@ from degan.storage.runs.attacks import Finding
 
 
 def refusal(settings: Experiment) -> str:
-    """Why neighbours have nothing to put together."""
+    """Why collusion cannot help in this run; "" if it can."""
     if not isinstance(settings.mode, Gossip):
         return "all workers get the same vector in this mode"
     if not is_gossip(settings):

@@ -2,7 +2,7 @@
 
 The distance is that of the pixels. A real sample with a generated one close by looks like a member. `copied` is the
 share of the generated samples whose nearest real sample is a member; chance is 0.5. A generator with few different
-samples has few nearest ones, so the interval of `copied` is found by drawing real samples anew.
+samples has few nearest ones, so the interval of `copied` is found by resampling the real samples.
 
 Source: Chen et al., "GAN-Leaks", CCS 2020, the attack without the discriminator.
 """

@@ -1,8 +1,8 @@
 """The evidence of an attacker: recorded vectors, and samples of which some were trained on.
 
 The members of a worker are samples of its shard. Each one has a held-out sample of the same class beside it, from the
-test part of the data: without this an attacker would find the classes of a shard, and not its samples. Where the data
-tells people apart, both are of the same person as well.
+test part of the data: otherwise an attacker would detect the classes of a shard, and not its samples. If the data
+identifies subjects, both also belong to the same subject.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from degan.training.learner import GradientLearner
 from degan.training.task import has_classes, loss_of, on_device
 from degan.utils.seeds import spawn_seed
 
-# Of one worker, and as many held-out ones.
+# Per worker; it gets as many held-out samples.
 MOST_MEMBERS = 1000
 _BATCH = 250
 # Runs that no attack fits, by the kind of their split or of what travels.
@@ -76,7 +76,7 @@ class Evidence:
         shards: for each worker the indices of its samples in `train`.
 
     Raises:
-        UsageError: the run has no recordings, its data is not here, or nobody can tell its members.
+        UsageError: the run has no recordings, its data is not here, or its members cannot be identified.
     """
 
     def __init__(self, run: Path, overrides: Sequence[str] = (), seed: int = 0):
@@ -100,7 +100,7 @@ class Evidence:
         self._trials: dict[int, list[Trial]] = {}
 
     def new_learner(self) -> GradientLearner:
-        """A learner of the run, with its first weights."""
+        """A learner of the run, with its initial weights."""
         return build.of_source(self.settings, self.train, 0, torch.device("cpu"))
 
     def random(self, *purpose: str | int) -> np.random.Generator:
@@ -111,7 +111,7 @@ class Evidence:
 
     def step_of(self, round: int) -> int:
         """The step to which a round belongs."""
-        # The files of earlier versions do not tell; then a step had one exchange.
+        # The files of earlier versions lack the step; then a step had one exchange.
         return self._steps[round] or -(-round // getattr(self.settings.mode, "averaging_rounds", 1))
 
     @property
@@ -198,7 +198,7 @@ class Evidence:
 
 
 def kinds_of(part: Source) -> np.ndarray:
-    """A number for each pair of class and person, int64 (n,): a member and its held-out sample have the same one."""
+    """A number for each pair of class and subject, int64 (n,): a member and its held-out sample have the same one."""
     return part.labels if part.people is None else part.people * len(part.classes) + part.labels
 
 
@@ -207,7 +207,7 @@ def fit_of(learner: GradientLearner, samples: Sequence[Some]) -> np.ndarray:
     """How well a learner fits samples, float32 (k,); not finite where the learner has diverged.
 
     Of a classifier this is log(p / (1 - p)) for the probability p of the right class. It orders the samples as their
-    loss -log(p) does, and still tells them apart where p is 1 in float32. Of a recommender it is the negative square
+    loss -log(p) does, and still separates them where p is 1 in float32. Of a recommender it is the negative square
     error in stars, of a custom model its negative loss, and of a GAN the discriminator's logit.
 
     Source: Yeom et al., CSF 2018 (the loss); Carlini et al., S&P 2022 (its scale); Hayes et al., "LOGAN", PoPETs 2019.
@@ -231,7 +231,7 @@ def fit_of(learner: GradientLearner, samples: Sequence[Some]) -> np.ndarray:
 
 
 def _negative_losses(learner: GradientLearner, network: Callable[..., Any], samples: Sequence[Some]) -> np.ndarray:
-    """Of each sample alone, by the user's loss."""
+    """The negative custom loss of each sample."""
     assert learner.custom.loss is not None, "the caller has seen one"
     loss, is_raw = loss_of(learner.settings, learner.custom.loss), not learner.sample_shape
     batches = (part.batch([index]) for part, indices in samples for index in indices)
@@ -257,7 +257,7 @@ def _check_data(run: Path, settings: Experiment) -> None:
 
 
 def _check_people(train: Source, test: Source) -> None:
-    """Refuse held-out samples of other people, who would be found in place of the samples. Raises UsageError."""
+    """Refuse held-out samples of other subjects: an attack would detect subjects, not samples. Raises UsageError."""
     if train.people is None:
         return
     if test.people is None or not np.array_equal(np.unique(train.people), np.unique(test.people)):

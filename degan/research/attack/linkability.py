@@ -1,6 +1,6 @@
 """Linkability: which worker sent a vector, by the shard that the vector fits best.
 
-A vector without its sender's name still tells it, where workers have different data. Some samples stand for each
+An anonymous vector still reveals its sender if the workers have different data. A subset represents each
 shard. Easy shards are fitted well by every vector, so a fit counts by its distance to the mean fit of all vectors of
 the round.
 
@@ -19,7 +19,7 @@ from degan.research.attack.measures import ranked
 from degan.storage.runs.attacks import Finding
 
 TOPS = (1, 5)
-# Of a shard.
+# Per shard.
 MOST_SAMPLES = 200
 
 

@@ -1,7 +1,7 @@
-"""Membership against shadow models: how much better a vector fits a sample than networks that never saw it.
+"""Membership inference with shadow models: how much better a vector fits a sample than networks that never saw it.
 
 A sample that every network fits well is no sign of membership. The shadow models have the run's network and are
-trained on halves of the held-out data. The score of a sample is its fit less the mean fit of the shadow models
+trained on halves of the held-out data. The score of a sample is its fit minus the mean fit of the shadow models
 without it. Members are compared with as many shadow models as held-out samples.
 
 Source: Carlini et al., "Membership Inference Attacks From First Principles", S&P 2022: the offline attack with one

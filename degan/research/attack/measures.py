@@ -1,10 +1,10 @@
-"""How well an attacker tells members from held-out samples: ROC, AUC, and their intervals by bootstrap.
+"""How well an attacker distinguishes members from held-out samples: ROC, AUC, and their intervals by bootstrap.
 
 The scores of one vector have the scale of that vector, so that the samples of each vector are ranked before those of
-all vectors are held against one threshold. A score that is not finite, from a vector that diverged, counts as the
+all vectors are compared with one threshold. A score that is not finite, from a vector that diverged, counts as the
 lowest one and is not left out. The finding `not_finite` has the share of such scores.
 
-A held-out sample may stand beside the members of several workers, and neighbours have much the same opinion of it.
+A held-out sample may be paired with the members of several workers, and their scores for it are correlated.
 Therefore the bootstrap draws samples, and not scores.
 """
 
@@ -144,7 +144,7 @@ def thinned(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], .
 
 
 def precision(scores: np.ndarray, is_member: np.ndarray, top: int) -> float:
-    """The expected share of members among the `top` samples with the highest scores; equal scores are drawn by lot.
+    """The expected share of members among the `top` samples with the highest scores; ties are broken at random.
 
     Args:
         scores: finite, float (k,).

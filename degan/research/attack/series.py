@@ -1,7 +1,7 @@
-"""Membership by a small network that sees how the fit of a sample changes over the recorded steps.
+"""Membership inference by a small network that sees how the fit of a sample changes over the recorded steps.
 
-The network is trained on 70% of the samples, whose membership the attacker knows, and tried on the rest. A held-out
-sample that stands beside the members of several workers is on one side for all of them.
+The network is trained on 70% of the samples, whose membership the attacker knows, and tested on the rest. A held-out
+sample that is paired with the members of several workers is in the same part for all of them.
 
 Source: the attack of Zip-DL's evaluation (Biswas et al., PoPETs 2025); after Shokri et al., S&P 2017.
 """

@@ -1,7 +1,7 @@
-"""Membership by a threshold: the samples that a vector fits best are those that its sender was trained on.
+"""Membership inference by a threshold: the samples that a vector fits best are those that its sender was trained on.
 
 For a GAN the discriminator's logit takes the place of the loss (LOGAN). In the control half of the members change
-places with half of the held-out samples: its AUC must be 0.5, or the attack has found something else than membership.
+places with half of the held-out samples: its AUC must be 0.5, or the attack has found something other than membership.
 
 Source: Yeom et al., "Privacy Risk in Machine Learning", CSF 2018; Hayes et al., "LOGAN", PoPETs 2019.
 """

@@ -33,7 +33,7 @@ class Mixer:
     """The mixture of one cell.
 
     Args:
-        pair: of the cell; the members have its form.
+        pair: of the cell; the members have its architecture.
         cell: the number of the worker.
         evaluator: of the features.
         weights: of an earlier incarnation.
@@ -57,7 +57,7 @@ class Mixer:
         keys = {place: _key_of(one) for place, one in members.items()}
         known = self._moments
         self._moments = {key: known[key] if key in known else self._fit(members[place]) for place, key in keys.items()}
-        # A generator whose samples are not finite has no place.
+        # A generator whose samples are not finite is excluded.
         fit = {place: found for place, key in keys.items() if (found := self._moments[key]) is not None}
         if not fit:
             self.weights, self.score = {}, math.nan

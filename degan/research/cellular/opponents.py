@@ -1,4 +1,4 @@
-"""A GAN pair against the networks of others, as the cells of a grid breed them.
+"""A GAN pair against the networks of others, for cellular coevolution.
 
 The others are plain vectors. They are loaded into a second pair of networks, the rivals, to train against, and to find
 the losses of all against all. Conditional pairs make their samples of all classes in turn.
@@ -61,7 +61,7 @@ class Rivals:
     def loss_of(
         self, network: str, real: Batch, latents: torch.Tensor, rival: Vectors | None, loss: str | None
     ) -> float:
-        """The loss of one network of this pair as it is, without a gradient; other arguments as of `duel`."""
+        """The loss of one network of this pair as it is, without a gradient; other arguments as for `duel`."""
         is_generator, loss = network == GENERATOR, loss or self._settings.loss
         maker = self._network(GENERATOR, None if is_generator else rival)
         discriminator = self._network(DISCRIMINATOR, rival if is_generator else None)
@@ -83,7 +83,7 @@ class Rivals:
 
         Args:
             real: samples with their classes; None where the discriminators' losses are not wanted.
-            loss: as of `duel`.
+            loss: see `duel`.
 
         Returns:
             Of the generators, float64 (generators, discriminators); of the discriminators, the same transposed.
@@ -107,7 +107,7 @@ class Rivals:
 
     @torch.no_grad()
     def samples_of(self, generator: Vectors, latents: torch.Tensor) -> torch.Tensor:
-        """The samples of a generator of the population, float32 (n, *sample_shape), as after training."""
+        """The samples of a generator of the population, float32 (n, *sample_shape), in evaluation mode."""
         rival = self._network(GENERATOR, generator)
         with evaluating(rival.module):
             return called(rival.module, latents.to(self._device), None)

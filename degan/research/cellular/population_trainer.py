@@ -1,6 +1,6 @@
-"""The GAN of a worker as the bench of a population: one individual of each role is trained here at a time.
+"""Trains a population on a worker's GAN, which holds one individual of each role at a time.
 
-What always holds: the seed, the cell and the generation decide all that is drawn, apart from the latents of the
+Invariants: the seed, the cell and the generation decide all that is drawn, apart from the latents of the
 training, whose generator is saved with the learner.
 """
 
@@ -47,7 +47,7 @@ class Bench(Gan):
 
     Args:
         settings: the experiment.
-        training: as of `Gan`.
+        training: see `Gan`.
         cell: the number of the worker.
 
     Attributes:
@@ -69,7 +69,7 @@ class Bench(Gan):
         return spawn_seed(self._settings.seed, "cell", self._cell, *path)
 
     def numbers(self, *path: int | str) -> np.random.Generator:
-        """The random numbers of this cell for one purpose, the same in a resumed run."""
+        """The random generator of this cell for one purpose, the same in a resumed run."""
         return np.random.default_rng(self._seed(*path))
 
     def fitness_inputs(self, next_batches: Iterable[Batch], generation: int) -> tuple[Batch, np.ndarray]:
@@ -90,7 +90,7 @@ class Bench(Gan):
     # --- individuals --------------------------------------------------------------------------
 
     def first(self, generation: int) -> Population:
-        """The individuals of a cell that begins; the first place has the GAN that is on the bench.
+        """The individuals of a cell that begins; the first place has the worker's GAN.
 
         Args:
             generation: after which the cell begins. Unless it joins the others or all cells begin `alike`, the first
@@ -105,26 +105,26 @@ class Bench(Gan):
         return found
 
     def taken(self, role: str, rate: float, origin: Origin, parent: Origin | None = None) -> Individual:
-        """A copy of what is on the bench."""
+        """A copy of the loaded network, as an individual."""
         vectors, counters = self.state(role)
         return Individual(vectors, rate, origin, parent or origin, counters)
 
     def put(self, role: str, one: Individual) -> None:
-        """Put an individual on the bench. Without its moments the optimiser begins anew."""
+        """Load an individual into the GAN. Without its optimiser state the optimiser is reset."""
         self.load_state(role, one.vectors, one.counters)
         self.set_rate(role, one.rate)
 
     def show(self) -> None:
-        """Put the first individual of each role on the bench, where pictures, metrics and checkpoints find them."""
+        """Load the first individual of each role, for images, metrics and checkpoints."""
         for role in ROLES:
             self.put(role, self.own[role][0])
-        # A moving average over different individuals would mean nothing.
+        # An EMA over different individuals would mean nothing.
         self.reset_average()
 
     # --- on the wire --------------------------------------------------------------------------
 
     def packed(self) -> Vectors:
-        """Our individuals as vectors, with the numbers about them, for `OnGraph.offer`."""
+        """Our individuals as vectors, with their details, for `OnGraph.offer`."""
         vectors, details = {}, []
         for name, parts in self._parts.items():
             role, _, place = name.partition(".")
@@ -146,7 +146,7 @@ class Bench(Gan):
     # --- checkpoints --------------------------------------------------------------------------
 
     def saved(self) -> tuple[Vectors, dict[str, Any]]:
-        """The arrays and values of a checkpoint, beside the first individuals, which the bench has."""
+        """The arrays and values of a checkpoint, without the first individuals, which the learner has."""
         arrays: Vectors = {}
         lineages = {}
         for role in ROLES:
@@ -209,7 +209,7 @@ class Bench(Gan):
     def _loss_at(
         self, role: str, real: Batch, rival: np.ndarray | None, loss: str | None, random: np.random.Generator
     ) -> Loss:
-        """The loss of a network at any weights, always for the same latents; the weights stay on the bench."""
+        """The loss of a network at any weights, always for the same latents; the weights stay loaded."""
         latents = random.standard_normal((len(real.samples), self.latent), dtype=np.float32)
 
         def find(weights: np.ndarray) -> float:

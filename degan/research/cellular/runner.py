@@ -1,7 +1,7 @@
 """The runner of cellular coevolution: the grid, the checkpoints of a population, and the mixture of its generators.
 
-The first individual of each role is on the bench between two generations. There pictures, metrics, checkpoints and
-joiners find it.
+Between two generations the learner holds the first individual of each role, for images, metrics, checkpoints and
+joiners.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from degan.utils.cache import locked
 from peers.bus.door import Bus
 from peers.vectors.graph import Graph, lattice
 
-# The learning rate of a neighbour's individual may be so many times that of the settings.
+# The learning rate of a neighbour's individual may be at most this many times that of the settings.
 MOST_RATE = 100.0
 
 
 def grid_of(settings: Experiment) -> Graph:
-    """The graph of the cells. Without a neighbourhood they still keep in touch, but exchange no individuals."""
+    """The graph of the cells. Without a neighbourhood they stay connected, but exchange no individuals."""
     mode = settings.mode_as(Cellular)
     kind, radius = ("von_neumann", 1) if mode.neighbourhood == "none" else (mode.neighbourhood, mode.radius)
     width, height = mode.shape(settings.workers)
@@ -48,7 +48,7 @@ def grid_of(settings: Experiment) -> Graph:
 
 
 def offered_by(settings: Experiment, learner: Learner) -> Rehearsal:
-    """The vectors that a cell offers: its individuals, and the numbers about them."""
+    """The vectors that a cell offers: its individuals, and their details."""
     parts = packed_parts(settings, learner)
     given = {name: names.size_of(learner.sizes, of_one) for name, of_one in parts.items()}
     return Rehearsal({**given, DETAILS: DETAIL_VALUES * len(parts)}, is_offered=True)

@@ -1,1 +1,1 @@
-"""Distillation without data: pictures out of trained networks, and a student that learns from them."""
+"""Data-free distillation: images synthesised from trained networks, and a student that learns from them."""

@@ -1,6 +1,6 @@
-"""A bundle: everything that a worker publishes of its teacher, once. On disk it is one safetensors file a worker.
+"""A bundle: everything that a worker publishes of its teacher, once. On disk it is one safetensors file per worker.
 
-What always holds: a bundle that was read has finite weights of the right sizes, and names the classes that its teacher
+Invariants: a bundle that was read has finite weights of the right sizes, and names the classes that its teacher
 knows.
 """
 
@@ -38,7 +38,7 @@ class Bundle(NamedTuple):
         vectors: float32 by name: `classifier`, its `classifier.buffers`, and of a small GAN `ema` and `ema.buffers`.
         counts: how many samples of each class the teacher has seen; 1 for each known class where that is not shared.
         accuracy: of the teacher on the test samples; NaN where it was not measured. Nothing is decided by it.
-        mean, std: of the pictures that it has seen, by channel.
+        mean, std: of the images that it has seen, by channel.
     """
 
     worker: int
@@ -64,7 +64,7 @@ class Bundle(NamedTuple):
         classes: int,
         channels: int,
     ) -> Bundle:
-        """A bundle from what a worker has said.
+        """A validated bundle, from what a worker has sent.
 
         Args:
             sizes: the number of values of each vector that it must have.
@@ -89,7 +89,7 @@ class Bundle(NamedTuple):
         return cls(worker, dict(vectors), counts, accuracy, mean, std)
 
     def write(self, folder: Path) -> None:
-        """Write the bundle whole. Raises OSError."""
+        """Write the bundle atomically. Raises OSError."""
         folder.mkdir(parents=True, exist_ok=True)
         write_whole(_path(folder, self.worker), save(self.vectors, {"facts": json.dumps(self.facts)}))
 

@@ -1,10 +1,10 @@
-"""Students that share the work (`cooperate`): each batch of pictures is made by one of them, and read by the others.
+"""Students that share the work (`cooperate`): each batch of images is made by one of them, and read by the others.
 
 A hash of the batch's number ranks the students; the first one that is there makes the batch. Each student takes the
-batches in their order, and makes its share of the next ones where it would wait. The pictures are in the state hash of
+batches in their order, and makes its share of the next ones where it would wait. The images are in the state hash of
 their maker, as bytes of pixels and labels.
 
-What always holds: a batch is a function of its number, so any student can make any batch. It does so when the maker is
+Invariants: a batch is a function of its number, so any student can make any batch. It does so when the maker is
 gone, has passed this batch and does not keep it any more, or takes twice as long as this student would. So nobody waits
 for a batch that will not come.
 """
@@ -30,17 +30,17 @@ from peers.errors import BusError, MessageError
 
 # The field with the number of batches that a student has taken, and the fields of the batches.
 AT, BATCH = "pictures:at", "pictures:{}"
-# The figures that a batch may have.
+# The metrics that a batch may have.
 FIGURES = ("teacher", "loss", "seconds", "teacher_accuracy", "student_accuracy")
 # How many batches of its own a student keeps for the others.
 KEPT = 64
 LOOK_S = 0.5
-# The least wait for a batch of another student before this one makes it.
+# The minimum wait for a batch of another student before this one makes it.
 PATIENCE_S = 10.0
 
 
 class Packed(msgspec.Struct, forbid_unknown_fields=True):
-    """A batch as it travels: uint8 pixels and int16 labels in the order of memory, and what was noted."""
+    """A batch as it travels: uint8 pixels and int16 labels in the order of memory, and its metrics."""
 
     pixels: bytes
     labels: bytes
@@ -51,12 +51,12 @@ class Cooperation:
     """This student's part in the common work.
 
     Args:
-        bus: the worker's door.
+        bus: the worker's bus.
         workers: the workers that have students, this one included.
         shape: of the pixels of a batch, (batch, channels, height, width).
         classes: labels are below this.
         folder: keeps what was made and is not in the pool yet.
-        log: called with one line for a person.
+        log: called with each log line.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class Cooperation:
         return min([self._me, *live], key=lambda worker: hashlib.sha256(b"%d %d" % (number, worker)).digest())
 
     def _live(self) -> dict[int, int]:
-        """The other students that are making pictures now, and how many batches each has taken."""
+        """The other students that are making images now, and how many batches each has taken."""
         found = {}
         for server, group in enumerate(self._bus.servers):
             peers = [peer for peer in group if peer in self._workers]
@@ -137,7 +137,7 @@ class Cooperation:
                         if said.isdigit():
                             found[peer] = int(said)
             except (BusError, MessageError):
-                # A student that cannot be reached makes its pictures alone, and this one as well.
+                # A student that cannot be reached makes its images alone, and this one as well.
                 continue
         return found
 
@@ -161,7 +161,7 @@ class Cooperation:
         return None
 
     def _unpacked(self, said: bytes) -> Made:
-        """Raises ValueError: these are no pictures of this experiment."""
+        """Raises ValueError: this is not a batch of this experiment."""
         try:
             packed = msgspec.msgpack.decode(said, type=Packed)
         except msgspec.MsgspecError as error:

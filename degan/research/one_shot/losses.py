@@ -1,9 +1,9 @@
-"""The loss of pictures that are drawn out of a trained network.
+"""The loss of images that are synthesised by inverting a trained network.
 
     L = CE(T(x), y) + tv TV(x) + l2 ||x|| + bn R(x) + compete (1 - J(T(x), S(x)))
 
 T is a teacher, S the student. R is the distance of the batch from the statistics that T's BatchNorm layers have kept.
-J is the disagreement of T and S: with it the pictures are those that the student still gets wrong.
+J is the disagreement of T and S: with it the images are those that the student still gets wrong.
 
 Source: Yin et al., "Dreaming to Distill: Data-free Knowledge Transfer via DeepInversion", CVPR 2020 (arXiv:1912.08795).
 """
@@ -38,7 +38,7 @@ def variation(images: torch.Tensor) -> torch.Tensor:
 
 
 def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = True) -> torch.Tensor:
-    """The Jensen-Shannon divergence of two networks' answers at temperature 3, from 0 to 1.
+    """The Jensen-Shannon divergence of two networks' outputs at temperature 3, from 0 to 1.
 
     Args:
         one, other: logits, float32 (batch, classes).
@@ -59,7 +59,7 @@ def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = Tru
 class _Watched(torch.autograd.Function):
     """A BatchNorm layer in evaluation mode, with the variance and the mean of each channel that comes in.
 
-    Of an update these are the largest part beside the convolutions. So each pass over the maps does as much as it can,
+    After the convolutions, these dominate the cost of an update. So each pass over the maps does as much as it can,
     and sums run along the rows in memory: `torch.var_mean` and broadcast products take two to five times as long.
     """
 

@@ -1,7 +1,7 @@
-"""Makers of labelled pictures: each batch is a function of its number, the teachers, the student and the seed.
+"""Synthesisers of labelled images: each batch is a function of its number, the teachers, the student and the seed.
 
-`Inverter` draws pictures out of the teachers themselves (deep inversion). `Sampler` takes those of the workers' small
-GANs. Both give the same pictures on every worker that has the same bundles and the same student.
+`Inverter` inverts the teachers themselves (DeepInversion). `Sampler` takes those of the workers' small
+GANs. Both give the same images on every worker that has the same bundles and the same student.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ BETAS = (0.9, 0.999)
 
 
 class Made(NamedTuple):
-    """A batch of pictures.
+    """A batch of images.
 
     Attributes:
         images: float32 (batch, channels, height, width) in [-1, 1].
         labels: int64 (batch,).
-        figures: what was noted: the loss, the teacher, and the shares that teacher and student classify as labelled.
+        figures: the loss, the teacher, and the accuracies of teacher and student on the labels.
     """
 
     images: torch.Tensor
@@ -42,7 +42,7 @@ class Made(NamedTuple):
 
 
 class Scale:
-    """The teachers' common normalisation: a picture is `mean` plus `std` times normalised values."""
+    """The teachers' common normalisation: an image is `mean` plus `std` times normalised values."""
 
     def __init__(self, bundles: Sequence[Bundle], device: torch.device):
         def tensor(values: Sequence[Sequence[float]]) -> torch.Tensor:
@@ -55,7 +55,7 @@ class Scale:
         self.std = ((weights * (std**2 + mean**2)).sum(dim=0) - self.mean**2).clamp(min=1e-6).sqrt()
 
     def image(self, values: torch.Tensor) -> torch.Tensor:
-        """Normalised values, (batch, channels, height, width), as pictures."""
+        """Normalised values, (batch, channels, height, width), as images."""
         return self.mean[:, None, None] + self.std[:, None, None] * values
 
     def values(self, image: torch.Tensor) -> torch.Tensor:
@@ -70,7 +70,7 @@ class _Task(NamedTuple):
         labels: int64 (batch,), among `heads`.
         heads: the classes whose logits count, ascending.
         student: in evaluation mode.
-        shifts, choosing: draw the moves of the pictures, and the teachers that judge an update.
+        shifts, choosing: random generators for the jitter, and for the teachers of an update.
     """
 
     number: int
@@ -84,8 +84,8 @@ class _Task(NamedTuple):
 class Inverter:
     """Deep inversion; see `degan.research.one_shot.losses` for the loss.
 
-    With `cycle` a batch is drawn out of one teacher, the next one for each batch. With `sample` several teachers judge
-    each update, and the loss is the mean of theirs.
+    With `cycle` a batch is synthesised from one teacher, the next one for each batch. With `sample` several teachers
+    judge each update, and the loss is the mean of theirs.
 
     Attributes:
         moments: Adam's moments after the last batch, where they stay (`adam_reset: false`).
@@ -146,10 +146,10 @@ class Inverter:
     def _descend(
         self, task: _Task, start: torch.Tensor, decode: Callable[[torch.Tensor], torch.Tensor], updates: int
     ) -> tuple[torch.Tensor, float]:
-        """Adam on the loss of the normalised pictures that `decode` makes of variables.
+        """Adam on the loss of the normalised images that `decode` makes of variables.
 
         Returns:
-            The variables of the lowest loss (or the last ones), and the loss. Pictures come as they were judged: moved.
+            The variables of the lowest loss (or the last ones), and the loss. Images include the jitter of that update.
         """
         variables, is_picture = start.clone().requires_grad_(True), start.dim() == 4
         optimiser = torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS)
@@ -180,7 +180,7 @@ class Inverter:
         return best, lowest
 
     def _loss(self, task: _Task, values: torch.Tensor) -> torch.Tensor:
-        """The loss of normalised pictures: the mean over the teachers that judge, and the terms of the pictures."""
+        """The loss of normalised images: the mean over the teachers that judge, and the terms of the images."""
         recipe, images, heads = self._recipe, self._scale.image(values), task.heads
         total: torch.Tensor = recipe.tv * variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
         answers = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
@@ -202,7 +202,7 @@ class Inverter:
         return [self._teachers[one] for one in sorted(chosen)]
 
     def _entropy(self, teacher: Teacher, logits: torch.Tensor, task: _Task) -> torch.Tensor:
-        """The cross entropy of a teacher's answers, where asked weighted by how much the teacher knows of the class."""
+        """The cross entropy of a teacher's outputs, optionally weighted by its number of samples of the class."""
         found = F.cross_entropy(logits, torch.searchsorted(task.heads, task.labels), reduction="none")
         kind = "none" if isinstance(self._who, Cycle) else self._who.class_weights
         if kind == "none":
@@ -216,9 +216,9 @@ class Inverter:
 
 
 class Sampler:
-    """Pictures of the workers' GANs, one worker after the other, with the classes that its teacher sees in them.
+    """Images of the workers' GANs, one worker after the other, labelled by that worker's teacher.
 
-    So the GANs need no labels, and a worker with a single class gives pictures of exactly this class.
+    So the GANs need no labels, and a worker with a single class gives images of exactly this class.
     """
 
     moments = None
@@ -228,7 +228,7 @@ class Sampler:
 
     @torch.no_grad()
     def make(self, number: int, student: nn.Module) -> Made:
-        """The batch of this number; each has pictures of all workers."""
+        """The batch of this number; each has images of all workers."""
         began = time.perf_counter()
         random = torch.Generator().manual_seed(spawn_seed(self._seed, "generators", number))
         images, labels = [], []

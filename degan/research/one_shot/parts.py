@@ -14,7 +14,7 @@ from degan.training.protocol import Learner
 
 
 def pair_of(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:
-    """A fresh small GAN of a worker; None where the pictures come from no GAN."""
+    """A fresh small GAN of a worker; None where the images come from no GAN."""
     if not settings.mode_as(AtTheEnd).has_generators:
         return None
     alone = msgspec.structs.replace(settings, classifier=None, model=generator_of(settings), mode=Local())

@@ -1,12 +1,12 @@
-"""The pool: made pictures on disk, a byte for each value, with their labels. It grows by one batch at a time.
+"""The pool: synthesised images on disk, a byte for each value, with their labels. It grows by one batch at a time.
 
     pool/images.u8       (batches * batch size, channels, height, width), 0 to 255 for -1 to 1
     pool/labels.i2       (batches * batch size,)
-    pool/answers.f2      (batches * batch size, classes): what the teachers say, where the student learns from that
-    pool/batches.jsonl   a line for each whole batch, with what was noted
+    pool/answers.f2      (batches * batch size, classes): the teachers' logits, for soft labels
+    pool/batches.jsonl   a line for each complete batch, with its metrics
 
-What always holds: only batches with a line count, so a pool that was cut off in the middle of a batch goes on with that
-batch. The pictures are mapped, not read: a large pool takes no more memory than the batches that are in use.
+Invariants: only batches with a line count, so a pool that was interrupted within a batch resumes with that
+batch. The images are memory-mapped: a large pool takes no more memory than the batches that are in use.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ FOLDER, LINES = "pool", "batches.jsonl"
 
 
 def pixels_of(images: torch.Tensor) -> np.ndarray:
-    """Pictures from -1 to 1 as uint8, of the same shape; `degan.data.base.to_floats` is the inverse."""
+    """Images from -1 to 1 as uint8, of the same shape; `degan.data.base.to_floats` is the inverse."""
     return to_uint8(images).transpose(0, 3, 1, 2)
 
 
 class Pool:
-    """A pool of pictures.
+    """A pool of images.
 
     Args:
-        folder: of the worker; the pool is in its folder `pool`, and goes on where it was.
-        batch_size: pictures in a batch.
-        shape: of a picture.
+        folder: of the worker; the pool is in its folder `pool`, and resumes where it was.
+        batch_size: images in a batch.
+        shape: of an image.
         classes: number of classes.
 
     Raises:
-        UsageError: the pool there is of other pictures.
+        UsageError: the pool there is of other images.
     """
 
     def __init__(self, folder: Path, batch_size: int, shape: tuple[int, ...], classes: int):
@@ -63,7 +63,7 @@ class Pool:
             if line.get("batch") != len(self.lines):
                 break
             self.lines.append(line)
-        # The next line would be added to one that was cut off.
+        # The next line would be appended to a truncated one.
         write_whole(self.folder / LINES, "".join(json.dumps(line) + "\n" for line in self.lines))
         if self.lines and any(self.lines[0].get(name) != value for name, value in kind.items()):
             raise UsageError(f"{self.folder} has images of another experiment; choose another run folder, or delete it")
@@ -71,7 +71,6 @@ class Pool:
         self._maps: dict[str, np.memmap] = {}
 
     def __len__(self) -> int:
-        """How many pictures there are."""
         return len(self.lines) * self._size
 
     def add(self, made: Made, answers: torch.Tensor | None) -> None:
@@ -95,19 +94,19 @@ class Pool:
         self._maps.clear()
 
     def take(self, chosen: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:
-        """Pictures, float32 (k, *shape) in [-1, 1], and labels, int64 (k,)."""
+        """Images, float32 (k, *shape) in [-1, 1], and labels, int64 (k,)."""
         return to_floats(self._part("images.u8")[chosen]), torch.from_numpy(
             self._part("labels.i2")[chosen].astype(np.int64)
         )
 
     def overview(self, columns: int) -> np.ndarray:
-        """The first pictures of each class as one picture, uint8 (height, width, 3); the pool is not empty.
+        """The first images of each class as one image, uint8 (height, width, 3); the pool is not empty.
 
         A class is a row. The columns are those of one teacher after the other, where each batch has one. A teacher that
         does not know a class leaves them black.
 
         Args:
-            columns: pictures of a class, where there are not more teachers.
+            columns: images of a class, where there are not more teachers.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
         labels, teachers = np.array(self._part("labels.i2")), np.unique(makers)
@@ -122,7 +121,7 @@ class Pool:
         return grid(images, len(teachers) * each)
 
     def answers(self, chosen: np.ndarray) -> torch.Tensor:
-        """What the teachers say of pictures, float32 (k, classes)."""
+        """The teachers' logits for some images, float32 (k, classes)."""
         return torch.from_numpy(self._part("answers.f2")[chosen].astype(np.float32))
 
     def _part(self, name: str) -> np.memmap:

@@ -1,10 +1,10 @@
-"""The stages after the exchange: make pictures, train a student, compare. They need the bundles and no network.
+"""The stages after the exchange: make images, train a student, compare. They need the bundles and no network.
 
     w2/bundles/      what was exchanged
-    w2/pool/         the pictures
+    w2/pool/         the images
     w2/student/      the student, and results.json
 
-Each stage saves as it goes, goes on where it was, and ends between two batches or epochs when it is asked to.
+Each stage saves its progress, can resume, and stops between two batches or epochs on request.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from degan.training.protocol import Learner
 from degan.utils.atomic import write_whole
 
 RESULTS = "results.json"
-# Pictures of a class that are drawn.
+# Images of a class that are drawn.
 COLUMNS = 8
-# How many pictures the weights of a learned ensemble are fitted to.
+# How many images the weights of a learned ensemble are fitted to.
 FITTED = 1024
 
 
@@ -54,13 +54,13 @@ class Stages:
     Args:
         home: the folder of its worker in the run folder.
         bundles: of all teachers that are there.
-        shape: of a picture.
+        shape: of an image.
         own: this worker's shard.
         evaluator: measures on the test samples; it decides nothing.
-        log: called with one line for a person.
+        log: called with each log line.
         tell: called with what is being done, for the progress line.
         is_leaving: whether to end at the next opportunity.
-        others: the students with which this one makes the pictures; None to make them all.
+        others: the students with which this one makes the images; None to make them all.
 
     Raises:
         UsageError: the files are of another experiment, or a setting does not fit the bundles.
@@ -115,7 +115,7 @@ class Stages:
         workers = workers_in(home / BUNDLES)
         own = int(home.name[1:]) if settings.mode_as(OneShot).student.own_data else None
         if len(workers) > 1 and own in workers:
-            # The student has the real pictures in the place of what its own teacher knows.
+            # The student has the real images instead of its own teacher.
             workers.remove(own)
         if not workers:
             raise UsageError(
@@ -143,7 +143,7 @@ class Stages:
 
     @device_memory.explained("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
     def run(self, stage: str | None = None) -> bool:
-        """Run one stage, or all; returns whether they have come to their end."""
+        """Run one stage, or all; returns whether they have finished."""
         if stage in (None, "synthesise") and not self._synthesise(self._rules.first_batches):
             return False
         if stage in (None, "student") and not self._learn():
@@ -152,7 +152,7 @@ class Stages:
             self._evaluate()
         return True
 
-    # --- making pictures ----------------------------------------------------------------------
+    # --- making images ----------------------------------------------------------------------
 
     def _synthesise(self, batches: int) -> bool:
         """Fill the pool up to a number of batches, against the student as it is."""
@@ -164,7 +164,7 @@ class Stages:
                     return False
                 answers = None
                 if self._rules.labels == "soft":
-                    # Of the pictures as the pool has them, whoever has made them.
+                    # Of the images as the pool has them, whoever has made them.
                     answers = self._ensemble.logits(to_floats(pixels_of(made.images)).to(self._device))
                 self._save_moments(len(self._pool.lines) + 1)
                 self._pool.add(made, answers)
@@ -174,7 +174,7 @@ class Stages:
         return True
 
     def _next(self, batches: int, network: nn.Module) -> Made | None:
-        """The next of so many batches; None if this worker is asked to end."""
+        """The next of `batches` batches; None if this worker is asked to end."""
 
         def make(number: int) -> Made:
             return self._maker.make(number, network)
@@ -185,7 +185,7 @@ class Stages:
         return None if self._is_leaving() else make(number)
 
     def _moments_of(self, batches: int) -> Path:
-        """The file of Adam's moments after so many batches; the one before stays until the next batch is whole."""
+        """The file of Adam's moments after `batches` batches; the previous one stays until the next is complete."""
         return self._pool.folder / f"moments-{batches}.safetensors"
 
     def _save_moments(self, batches: int) -> None:
@@ -220,7 +220,7 @@ class Stages:
         return True
 
     def _fit(self, ensemble: Ensemble) -> None:
-        """Fit the weights of an ensemble to the first pictures, which stay the same."""
+        """Fit the weights of an ensemble to the first images, which stay the same."""
         if len(self._pool):
             images, labels = self._pool.take(
                 np.arange(min(FITTED, len(self._pool), self._rules.first_batches * self._rules.batch))

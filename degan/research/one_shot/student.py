@@ -1,7 +1,7 @@
-"""The student: a classifier that learns from a pool of pictures, and from real ones of its own if it has some.
+"""The student: a classifier that learns from a pool of images, and from real ones of its own if it has some.
 
 Every epoch is a pure function of the state before it, the pool, and the seed. The state is saved after each epoch, so a
-student that was cut off goes on with the epoch in which it was, and ends with the same bits.
+student that was interrupted repeats that epoch, and ends bitwise the same.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from degan.utils.seeds import spawn_seed
 FOLDER, BEST = STUDENT.parts
 LAST = "last.safetensors"
 PADDING = 4
-# Of ten pictures, made or own, one is held out: these choose the best epoch, and the student does not train on them.
+# One in ten images, synthetic or real, is held out: they select the best epoch, and are never trained on.
 HELD_OUT = 10
 
 
@@ -47,13 +47,13 @@ class Student:
 
     Args:
         settings: the experiment's.
-        folder: of the worker; the student is in its folder `student`, and goes on where it was.
-        shape, classes: of the pictures.
-        own: this worker's real pictures, where the student learns from them.
+        folder: of the worker; the student is in its folder `student`, and resumes where it was.
+        shape, classes: of the images.
+        own: this worker's real images, where the student learns from them.
 
     Attributes:
         epoch: how many epochs have been trained.
-        lines: what was noted after each epoch.
+        lines: the metrics of each epoch.
         network: the classifier, in training mode.
     """
 
@@ -85,7 +85,7 @@ class Student:
     # --- an epoch -----------------------------------------------------------------------------
 
     def train(self, pool: Pool, ensemble: Ensemble) -> dict[str, Any]:
-        """Train an epoch on the pool, and save; returns what was noted. Raises OSError: a full disk."""
+        """Train an epoch on the pool, and save; returns the metrics. Raises OSError: a full disk."""
         rules, began = self._rules, time.perf_counter()
         random = np.random.default_rng(spawn_seed(self._settings.seed, "epoch", self.epoch))
         rate = rules.lr * 0.1 ** sum(self.epoch >= drop for drop in rules.drops)
@@ -126,7 +126,7 @@ class Student:
     def _batch(
         self, pool: Pool, ensemble: Ensemble, numbers: np.ndarray, own: np.ndarray, chosen: np.ndarray
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
-        """Pictures, labels, and what the teachers say of them where the student learns from that."""
+        """Images, labels, and the teachers' logits if the labels are soft."""
         made = numbers[chosen[chosen < len(numbers)]]
         images, labels = pool.take(made)
         answers = to_device(pool.answers(made), self._device) if self._rules.labels == "soft" else None
@@ -152,7 +152,7 @@ class Student:
         return heat**2 * (weights * found).sum() / weights.sum().clamp(min=1e-12)
 
     def _augmented(self, images: torch.Tensor, random: np.random.Generator) -> torch.Tensor:
-        """Each picture moved by up to four pixels, and mirrored or not."""
+        """Each image shifted by up to four pixels, and flipped at random."""
         kind, count, (height, width) = self._rules.augment, len(images), images.shape[2:]
         if kind == "none":
             return images
@@ -169,7 +169,7 @@ class Student:
 
     @torch.no_grad()
     def _held_out(self, pool: Pool) -> float:
-        """The share of the held-out pictures that is classified correctly."""
+        """The share of the held-out images that is classified correctly."""
         numbers, own = _parts(pool, self._own, is_held_out=True)
         parts: list[tuple[np.ndarray, Callable[[np.ndarray], tuple[torch.Tensor, torch.Tensor]]]] = [
             (numbers, pool.take)
@@ -234,7 +234,7 @@ def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:
 
 
 def _parts(pool: Pool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
-    """The numbers of the pictures in the pool, and of the own ones, that are held out or that are not."""
+    """The indices of the synthetic and of the real images, in the held-out part or in the training part."""
     made, real = np.arange(len(pool)), np.arange(0 if own is None else len(own))
     made, real = (part[(part % HELD_OUT == HELD_OUT - 1) == is_held_out] for part in (made, real))
     return made, real

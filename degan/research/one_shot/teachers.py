@@ -1,4 +1,4 @@
-"""The teachers of a run as frozen networks, and what they say together."""
+"""The teachers of a run as frozen networks, and their ensemble."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ class Teacher:
         return torch.randn(count, self._latent, generator=random).to(self.counts.device)
 
     def draw(self, latents: torch.Tensor) -> torch.Tensor:
-        """The pictures of its small GAN."""
+        """The images of its small GAN."""
         assert self.generator is not None, "the settings have given each worker a GAN"
         pictures: torch.Tensor = self.generator(latents)
         return pictures
 
 
 def generator_of(settings: Experiment) -> Dcgan | Mlp:
-    """The settings of the small GANs, for pictures of the classifier's size."""
+    """The settings of the small GANs, for images of the classifier's size."""
     kind: Callable[..., Dcgan | Mlp] = Dcgan if settings.mode_as(OneShot).generator == "dcgan" else Mlp
     return kind(image_size=settings.image_size)
 
@@ -89,7 +89,7 @@ class Ensemble:
     """All teachers together: the weighted sum of their logits.
 
     Args:
-        kind: `counts` weighs a teacher's word on a class by its share of all samples of that class; `uniform` weighs
+        kind: `counts` weighs a teacher's vote on a class by its share of all samples of that class; `uniform` weighs
             all teachers alike. `learned` begins with the counts, and `learn` changes the weights.
     """
 
@@ -108,7 +108,7 @@ class Ensemble:
         return total.masked_fill(~self.known, float(total.min()) - 10)
 
     def learn(self, images: torch.Tensor, labels: torch.Tensor, steps: int = 100) -> None:
-        """Fit one weight for each teacher to labelled pictures, by Adam on the cross entropy of the ensemble.
+        """Fit one weight for each teacher to labelled images, by Adam on the cross entropy of the ensemble.
 
         Source: Dai et al., "Enhancing One-Shot Federated Learning Through Data and Ensemble Co-Boosting", ICLR 2024.
         """

@@ -1,4 +1,4 @@
-"""The options of an exchange in parts, from the settings: its layout, its outbox, and what a worker needs."""
+"""The options of a partial exchange, from the settings: its layout, its outbox, and a worker's requirements."""
 
 from __future__ import annotations
 
@@ -54,7 +54,6 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
 
 
 def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
-    """The options of the exchange, from the settings."""
     mode, run = settings.mode_as(PartialExchange), settings.run
     round_bytes = sum(payloads_of(layout.largest.size, layout.codec))
     return Options(
@@ -71,7 +70,7 @@ def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
 
 
 def needs(settings: Experiment, learner: Learner) -> Needs:
-    """The needs of a worker: a full outbox, and the state for one joiner."""
+    """The requirements of a worker: a full outbox, and the state for one joiner."""
     layout = layout_of(settings, learner)
     options = options_of(settings, layout)
     initial = np.zeros(learner.size, dtype=np.float32)
@@ -82,7 +81,7 @@ def needs(settings: Experiment, learner: Learner) -> Needs:
     statistics_bytes = entry_bytes(layout.state_size, build_codec("raw")) if states else 0
     outbox_bytes = outbox.entries * part_bytes + states * max(0, statistics_bytes - part_bytes)
     if layout.may_be_whole and not layout.codec.is_exact:
-        # Values that are no differences are sent raw: each part once, at the beginning or after a loss.
+        # Absolute values, unlike differences, are sent raw: each part once, at the beginning or after a loss.
         outbox_bytes += 4 * learner.size
     return Needs(
         outbox_bytes=outbox_bytes,

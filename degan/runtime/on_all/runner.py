@@ -5,12 +5,12 @@
     agree: the weights -> publish part t mod p -> wait under the SSP bound -> the part of step t - slack moves to the
         average of what all published then
 
-What always holds: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
+Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
 (with slack null, without a bound). Under a bound all workers wait for all at a sync point, and a checkpoint holds the
 parts that are not due yet. With slack null no worker waits, and a run that is resumed as a whole loses the gradients in
-flight. Parameters repeat bitwise under any slack, and after the last step all workers have the same.
+flight. Parameters are bitwise reproducible under any slack, and all workers end with the same.
 
-A sync point shows the mean of the workers' running statistics. Each worker then trains on with its own.
+A sync point shows the mean of the workers' running statistics. Each worker then continues with its own.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ from peers.wire.layout import payloads_of
 
 # An upper bound of the weights of an honest worker.
 RUNAWAY = 1e6
-# In a checkpoint: the running statistics with which this worker trains on.
+# In a checkpoint: the running statistics with which this worker continues training.
 OWN_STATISTICS = "trained.statistics"
 
 
 def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> None:
-    """Refuse an algorithm that exchanges something else than the settings and the learner have. Raises UsageError."""
+    """Refuse an algorithm whose exchange does not match the settings and the learner. Raises UsageError."""
     mode = settings.mode_as(PartialExchange)
     if found.exchanges != 1:
         raise UsageError(f"{mode.algorithm}: a step has one combine or one agree, and not {found.exchanges}")
@@ -91,7 +91,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         # The weights before this step, where an attack changes their difference.
         self._before = np.zeros(0, np.float32)
         self._is_last_step = self._is_flushing = self._has_exchanged = False
-        # The mean statistics of the newest sync point, and our own while the learner has those.
+        # The mean statistics of the newest sync point, and this worker's own while the learner holds the mean.
         self._shown = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
         self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
@@ -205,7 +205,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self._has_exchanged = True
 
     def _combine(self, gradient: np.ndarray) -> np.ndarray:
-        """The gradient of all; zeros where there is nothing left after the last step."""
+        """The combined gradient; zeros if nothing is left after the last step."""
         if self._is_flushing:
             together = self._exchange.finish(gradient)
             return np.zeros_like(gradient) if together is None else together

@@ -1,6 +1,6 @@
-"""A small GAN beside the networks of a worker: it learns from the same batches, and its generator travels with them.
+"""An auxiliary GAN beside a worker's networks: it learns from the same batches, and its generator travels with them.
 
-Its state is in the checkpoints of the worker, with its random numbers.
+Its state is in the checkpoints of the worker, with its random generators.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ RANDOM = "random."
 
 
 class Beside:
-    """The training of a small GAN.
+    """Trains the auxiliary GAN.
 
     Args:
         settings: the experiment.
         pair: the GAN.
-        log: called with one line for a person.
+        log: called with each log line.
     """
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):
@@ -48,7 +48,7 @@ class Beside:
         return losses
 
     def generator(self) -> np.ndarray:
-        """The generator as a vector: its moving average."""
+        """The generator as a vector: its EMA."""
         return self._training.network(AVERAGE)
 
     def state(self) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
@@ -58,7 +58,7 @@ class Beside:
         return vectors | random, {"counters": counters}
 
     def load(self, arrays: dict[str, np.ndarray], values: dict[str, Any]) -> None:
-        """The inverse of `state`, with the arrays of others among these."""
+        """The inverse of `state`, which ignores unrelated arrays."""
         vectors = {name: array for name, array in arrays.items() if name in self._pair.sizes}
         self._pair.load(vectors, values["counters"])
         random = {name.removeprefix(RANDOM): array for name, array in arrays.items() if name.startswith(RANDOM)}

@@ -5,13 +5,13 @@
     gather    the others' nodes -> our folder, until all are there, or at the deadline enough (`quorum`)
 
 In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.runtime.final_model`) leads to it: a site that
-comes after the others have finished finds their bundles, and so does the leader.
+comes after the others have finished finds their bundles, and so does the organiser.
 
-Weights travel by the codec of the settings, running statistics and facts as they are. A bundle that is damaged, of
+Weights travel by the codec of the settings, running statistics and metadata unencoded. A bundle that is damaged, of
 other networks, or not finite is left out and counted.
 
-What always holds: a bundle is written once, and read once by each worker that gathers. A worker that comes back finds
-in its folder what was there, and needs no peer for that.
+Invariants: a bundle is written once, and read once by each worker that gathers. A restarted worker finds
+them in its folder, and needs no peer.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ from peers.wire.layout import WholeVectors
 BOARD = "bundle"
 RECORD = "exchange.json"
 LOOK_S = 0.5
-# So many samples tell the mean and the deviation of the pictures.
+# The number of samples from which the mean and standard deviation of the images are estimated.
 MEASURED = 1000
 
 
 class Layout:
-    """The vectors of a bundle: those of an algorithm, where the running statistics (BatchNorm) are apart.
+    """The vectors of a bundle: those of an algorithm, with the running statistics (BatchNorm) split off.
 
     Args:
         given: the number of values by name, as the algorithm gives them.
@@ -108,7 +108,7 @@ class Bundles:
     Args:
         context: of this worker.
         layout: of a bundle.
-        record: as of `record_of`.
+        record: see `record_of`.
 
     Attributes:
         is_kept: whether this worker has written its own bundle, so its last step is done.
@@ -150,7 +150,7 @@ class Bundles:
         self._note({})
 
     def _as_bundle(self, vectors: dict[str, np.ndarray]) -> Bundle:
-        """Our bundle, with the facts about the data of this worker."""
+        """Our bundle, with the metadata of this worker's data."""
         context = self._context
         counts = np.asarray(context.peer_info["histogram"], float)
         if not self._mode.share_histograms:
@@ -212,7 +212,7 @@ class Bundles:
             incarnations: the last known one of each worker; newer ones are added.
 
         Raises:
-            UsageError: too few have come in time.
+            UsageError: too few have arrived in time.
             StopRequestedError: a site is asked to end, whose own networks must not pass for the study's result.
         """
         began, me, workers = time.monotonic(), self._context.worker, self._context.settings.workers
@@ -232,7 +232,7 @@ class Bundles:
                     continue
                 except (BundleError, MessageError) as error:
                     if isinstance(error, MessageError) and error.is_damage and peer not in doubted:
-                        # It changed on its way.
+                        # It was corrupted in transit; read it once more.
                         doubted.add(peer)
                         continue
                     refused[peer] = str(error)
@@ -303,7 +303,7 @@ def shares_of(samples: dict[int, float], mode: AtTheEnd) -> dict[int, float]:
 
 
 def _accuracy(context: Context) -> float:
-    """Of this worker's classifier on the test samples; NaN where it trains none."""
+    """The test accuracy of this worker's classifier; NaN where it trains none."""
     if context.settings.classifier is None or context.evaluator is None:
         return math.nan
     metrics = {metric.name: metric.value for metric in context.learner.measure(context.evaluator.evaluate)}
@@ -316,7 +316,7 @@ def _classes(context: Context) -> int:
 
 
 def _channels(context: Context) -> int:
-    """The channels of a picture; 0 for samples that are none."""
+    """The channels of an image; 0 if the samples are not images."""
     shape = context.learner.sample_shape
     return shape[0] if len(shape) == 3 else 0
 
@@ -338,9 +338,9 @@ def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since:
 
 
 def digest_of(context: Context) -> str:
-    """Of everything on which the workers agree: the files of another run are of no use.
+    """The digest of all agreed values, which identifies the files of this run.
 
-    The values of frozen parts are left out, because the files of earlier versions do not know them.
+    The values of frozen parts are left out, because earlier versions did not include them.
     """
     return fingerprint(_agreed(context)).hex()
 

@@ -1,4 +1,4 @@
-"""The mixture of generators for the leader of a study, from what the sites have left at the relay: their
+"""The mixture of generators for the organiser of a study, from what the sites have left at the relay: their
 bundles, or in cellular their final networks.
 
 It has every site that has finished by now, also one that came too late for the mixtures of the other sites.

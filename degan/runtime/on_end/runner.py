@@ -2,9 +2,9 @@
 
     step      alone
     give      after the last step -> our bundle (`degan.runtime.on_end.bundles`)
-    finish    with the bundles of all that came in time
+    finish    with the bundles that have arrived in time
 
-What always holds: a worker that comes back goes on where it was: before the end with the newest checkpoint, later with
+Invariants: a worker that restarts resumes where it was: before the end from the newest checkpoint, later from
 the bundles in its folder. Then it needs no peer, and publishes its bundle again for those that do.
 """
 
@@ -40,7 +40,7 @@ class EndRunner(AloneRunner):
     Args:
         context: of this worker; also an attribute.
         bus: the bus to the others; None where no Redis answers, and all bundles are here already.
-        record: as of `degan.runtime.on_end.bundles.record_of`.
+        record: see `degan.runtime.on_end.bundles.record_of`.
         rehearsal: the vectors that the algorithm gives; None for a rehearsal here. Also an attribute.
 
     Attributes:
@@ -139,7 +139,7 @@ class EndRunner(AloneRunner):
             self.bundles.gather(self.bus, self._incarnations)
 
     def give(self) -> dict[str, np.ndarray]:
-        """The vectors for the others. Raises UsageError: they are others than in the rehearsal."""
+        """The vectors for the others. Raises UsageError: they differ from those of the rehearsal."""
         name, vectors = self._settings.mode.algorithm, self.driver.give()
         if (sizes := returned(name, "give", vectors)) != self.rehearsal.given:
             raise UsageError(f"{name}.give: returned {self.rehearsal.given} at first, and now {sizes}")

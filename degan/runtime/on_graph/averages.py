@@ -49,7 +49,7 @@ def layout_of(channels: Mapping[str, Channel], fingerprint: bytes = bytes(8)) ->
 
 
 def is_direct(settings: Experiment, found: Rehearsal) -> bool:
-    """Whether each neighbour gets a state of its own. Raises UsageError: a setting leaves no place for that."""
+    """Whether each neighbour gets a state of its own. Raises UsageError: a setting conflicts with that."""
     mode = settings.mode_as(Gossip)
     if not found.is_direct:
         return kind_of(mode.noise) == "zip"
@@ -64,7 +64,7 @@ def is_direct(settings: Experiment, found: Rehearsal) -> bool:
 
 
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
-    """The needs of a worker: the rounds that its boards keep, and the state for one joiner."""
+    """The requirements of a worker: the rounds that its boards keep, and the state for one joiner."""
     mode = settings.mode_as(Gossip)
     layout = layout_of({name: Channel(settings, learner, name, size) for name, size in found.given.items()})
     boards = max(map(len, map(graph.ever, range(graph.workers)))) if is_direct(settings, found) else 1
@@ -81,7 +81,7 @@ class Averages:
 
     Args:
         settings: the experiment; its mode has the settings of gossip.
-        learner: the sizes of its vectors count.
+        learner: only the sizes of its vectors are used.
         graph: of all workers.
         gap: its spectral gap; None where the edges change, or where the graph is too large for it.
         found: the vectors of an exchange.
@@ -108,7 +108,7 @@ class Averages:
             name: Channel(settings, learner, name, size, worker, attack) for name, size in found.given.items()
         }
         self._first = MODEL if MODEL in self._channels else min(self._channels, key=is_carrier)
-        # Adam's moments are made of the gradients, which the noise hides. So with noise a joiner gets none, and no
+        # Adam's moments derive from the gradients, which the noise hides. So with noise a joiner gets none, and no
         # networks either where the neighbours never see them.
         has_noise = kind_of(mode.noise) != "none"
         is_hidden = has_noise and MODEL not in found.given
@@ -121,7 +121,7 @@ class Averages:
         self._exchanges = 0
         self._balance = Balance(mode, graph, worker, found.exchanges)
         self._states: Boards
-        # The newest result, whose vectors are in memory that the next exchange uses again.
+        # The newest result, whose vectors are in memory that the next exchange reuses.
         self._newest: Callable[[], Received | None] = lambda: None
 
     def options(self) -> dict[str, Any]:
@@ -198,10 +198,10 @@ class Averages:
         return Received(received.weights, received.ages, received.__getitem__, lambda name: own[name].joined().copy())
 
     def _post(self, step: int, index: int, own: dict[str, Parts]) -> tuple[dict[str, Parts], dict[str, np.ndarray]]:
-        """Post our state, to each neighbour its own one where the noise asks for that.
+        """Post our state, separately for each neighbour if the noise requires that.
 
         Returns:
-            The vectors that stay, and by name the one that stands for ours in the average.
+            The vectors that this worker keeps, and by name the one that represents it in the average.
         """
         if isinstance(self._mode.noise, Zip):
             return self._post_apart(step, index, own, self._mode.noise)

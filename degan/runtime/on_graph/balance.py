@@ -1,8 +1,8 @@
 """Flows on a graph that sum to zero over all workers, and the repair of a sum that a fault has changed. No I/O.
 
-`Received.flow` is what a worker gets of a vector less what it gives. With symmetric weights that is the mean less the
-worker's own vector. On any other graph each worker gives an equal share to each reader and keeps one (column-stochastic
-weights, as in Pu, Shi, Xu and Nedic, "Push-Pull Gradient Methods", 2021).
+`Received.flow` is what a worker receives of a vector minus what it sends. With symmetric weights it is the mean minus
+the worker's own vector. On any other graph each worker gives an equal share to each reader and keeps one
+(column-stochastic weights, as in Pu, Shi, Xu and Nedic, "Push-Pull Gradient Methods", 2021).
 
 An algorithm that adds flows up relies on their sum being zero. That breaks when a worker takes its part away by dying,
 or when a state reaches one side of an edge only. No worker knows the error, but each knows its own part. So the worker
@@ -59,7 +59,7 @@ class Balance:
         self._absent: Collection[int] = ()
 
     def begin(self, boards: Boards, round: int, saved: Mapping[str, np.ndarray]) -> Boards:
-        """Go on after a round, from `state` if `saved` has it; returns the boards for the averages."""
+        """Continue after a round, from `state` if `saved` has it; returns the boards for the averages."""
         self._boards = boards
         # A worker that joins has lost its part of the sum.
         self._has_fault = round > 0

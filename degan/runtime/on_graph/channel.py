@@ -27,7 +27,7 @@ from peers.neighbours.weighing import Taken
 from peers.vectors.reduce import is_finite
 
 STATISTICS = "statistics"
-# The beginning of the names under which a checkpoint has the state of the sharing.
+# The prefix of the sharing's state in a checkpoint.
 SHARED = "share."
 
 
@@ -57,14 +57,14 @@ class Parts(NamedTuple):
 
 
 class Channel:
-    """The way of one vector.
+    """Sends and averages one vector.
 
     Args:
         settings: the experiment.
-        learner: the size of its model tells which vector has running statistics.
+        learner: the size of its model determines which vector has running statistics.
         name, size: of the vector.
         worker: this worker's number.
-        attack: as of `Release`.
+        attack: see `Release`.
 
     Attributes:
         kinds: size and codec of the vectors of a state, by kind.
@@ -111,7 +111,7 @@ class Channel:
     # --- checkpoints --------------------------------------------------------------------------
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
-        """Go on after a round.
+        """Continue after a round.
 
         Args:
             values: the vector after it, without the statistics; zeros where nobody knows it yet.
@@ -154,7 +154,7 @@ class Channel:
         return {self._statistics: parts.statistics} if parts.statistics.size else {}
 
     def read(self, peer: int, state: State) -> np.ndarray:
-        """The vector of a neighbour without its statistics. Raises KeyError, ValueError: the state is not whole."""
+        """The vector of a neighbour without its statistics. Raises KeyError, ValueError: the state is incomplete."""
         if self._statistics in self.kinds and not is_finite(state.vectors[self._statistics]):
             raise ValueError("the statistics are not finite")
         mine = {
@@ -175,7 +175,7 @@ class Channel:
         Args:
             taken: the states, with this channel's vectors.
             own: our vector.
-            public: as it stands for ours among those of the neighbours.
+            public: our vector as the neighbours see it.
         """
         mixed = self._sharing.move(own.values, public, states.mix(taken, public), taken.weights[me])
         if not own.statistics.size:

@@ -5,8 +5,8 @@
 A state has only the version of each vector, and the `details` of all. The vectors are parcels
 (`peers.neighbours.parcels`): written once for all neighbours, and read once by each.
 
-What always holds: all vectors of a neighbour are those of one exchange. With a `slack` they are awaited; without a
-bound a slow wire holds nobody up, and late vectors serve a later exchange.
+Invariants: all vectors of a neighbour are those of one exchange. With a `slack` they are awaited; without a
+bound a slow link blocks nobody, and late vectors serve a later exchange.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payloads_of
 
-# The one vector of a state: the versions, then the numbers about them.
+# The one vector of a state: the versions, then the `details`.
 OFFER = "offer"
-# Whole numbers up to here are exact in float32.
+# Integers up to this are exact in float32.
 EXACT = 2**24
 
 Numbers = np.ndarray
@@ -52,7 +52,7 @@ class Offered(NamedTuple):
     Attributes:
         round: in which they were offered.
         versions: by name, the round in which each had changed.
-        vectors: by name, with the numbers about them; not all of them as long as some are on their way.
+        vectors: by name, with their `details`; incomplete while some are in transit.
     """
 
     incarnation: str
@@ -61,7 +61,7 @@ class Offered(NamedTuple):
     vectors: dict[str, np.ndarray]
 
     def order(self, peer: int, name: str) -> Order:
-        """The order of one vector of the neighbour with this number."""
+        """The request for one vector of this neighbour."""
         return Order(peer, name, self.incarnation, self.versions[name])
 
 
@@ -71,7 +71,7 @@ def graph_mode(settings: Experiment) -> Gossip | Cellular:
 
 
 def check(settings: Experiment) -> None:
-    """Refuse the settings of averages. Raises UsageError."""
+    """Refuse the settings that apply only to averaging. Raises UsageError."""
     mode = settings.mode_as(Gossip)
     wanted = {
         "mode.noise.kind: none": kind_of(mode.noise) == "none",
@@ -88,7 +88,7 @@ def parcels_of(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str
     """The sizes of the parts of each vector, by name.
 
     A vector as `generator.0` that is as long as a network has the network's parts: a codec treats the running
-    statistics and the moments apart from the weights.
+    statistics and the optimiser state separately from the weights.
     """
     found = {}
     for name, size in given.items():
@@ -113,7 +113,7 @@ def kept_versions(graph: Graph, slack: int | None) -> int:
 
 
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
-    """The needs of a worker: its vectors in the versions that stay readable, and the state for one joiner."""
+    """The requirements of a worker: its vectors in the versions that stay readable, and the state for one joiner."""
     mode, parcels = graph_mode(settings), parcels_of(learner, found.given)
     codecs = codecs_of(settings, parcels)
     all_bytes = sum(sum(payloads_of(size, codecs[name])) for name in parcels for size in parcels[name].values())
@@ -131,13 +131,13 @@ class Offers:
 
     Args:
         settings: the experiment; its mode has `slack` and `codec`.
-        learner: the sizes of its vectors count.
+        learner: only the sizes of its vectors are used.
         graph: of all workers.
         found: the vectors of an exchange.
         bus: to the neighbours.
         attack: of a byzantine worker; None for an honest one.
-        check: called with the numbers about a neighbour's vectors; a ValueError refuses them.
-        is_alone: whether this worker keeps in touch with its neighbours, but neither gives nor takes vectors.
+        check: called with a neighbour's `details`; a ValueError refuses them.
+        is_alone: whether this worker stays connected to its neighbours, but exchanges no vectors.
     """
 
     rounds, keeps_own = 1, True
@@ -163,12 +163,12 @@ class Offers:
         # Our own vectors as they were offered, and the round in which each had changed.
         self._written: dict[str, np.ndarray] = {}
         self._versions = dict.fromkeys(self._sizes, 0)
-        # By neighbour the newest vectors that are whole, and those that are on their way.
+        # By neighbour the newest vectors that are complete, and those in transit.
         self._known: dict[int, Offered] = {}
         self._awaited: dict[int, Offered] = {}
 
     def options(self) -> dict[str, Any]:
-        # The workers differ, so no distance tells which one is wrong. With no bound one that is far ahead is welcome.
+        # The workers differ, so distances reveal no outlier. Without a bound, a worker may be far ahead.
         return {"norm_gate": 0.0, "lead": EXACT if self._slack is None else None}
 
     def layout(self, fingerprint: bytes) -> StateLayout:
@@ -216,7 +216,7 @@ class Offers:
         self._states.post(self.round, {OFFER: np.concatenate([versions, details])})
 
     def _order(self, states: Mapping[int, State]) -> None:
-        """Begin to read the vectors that are new here. Of a neighbour one set comes after the other."""
+        """Begin to read the vectors that are new here. A neighbour's sets are read one at a time."""
         orders = []
         for peer, state in states.items():
             if peer in self._awaited:
@@ -237,7 +237,7 @@ class Offers:
         self._parcels.order(orders)
 
     def _split(self, values: np.ndarray) -> tuple[dict[str, int], Numbers]:
-        """The versions in a state, and the numbers about them. Raises ValueError, OverflowError: they cannot be."""
+        """The versions in a state, and the `details`. Raises ValueError, OverflowError: they are invalid."""
         numbers, details = values[: len(self._sizes)].tolist(), values[len(self._sizes) :].copy()
         versions = {name: int(number) for name, number in zip(self._sizes, numbers, strict=True)}
         if not all(0 <= version < EXACT for version in versions.values()) or not is_finite(details):
@@ -246,7 +246,7 @@ class Offers:
         return versions, details
 
     def _read(self) -> Counter[int]:
-        """Take the vectors that have come; returns their bytes by neighbour."""
+        """Take the vectors that have arrived; returns their bytes by neighbour."""
         read_bytes: Counter[int] = Counter()
         for order, found in self._parcels.found().items():
             parts = found or {}

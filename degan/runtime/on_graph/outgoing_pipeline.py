@@ -1,7 +1,7 @@
-"""The stations of a vector before it leaves a worker of a graph: the clip, a byzantine worker's attack, the noise.
+"""What happens to a vector before it leaves a worker on a graph: clipping, a byzantine worker's attack, and noise.
 
 The vector `model` is clipped by its change since the last exchange, whose mean all neighbours know; any other vector is
-clipped as a whole. So whatever an algorithm makes of its data, one exchange tells no more of them than the clip allows.
+clipped as a whole. So whatever an algorithm computes from its data, one exchange reveals no more than the clip allows.
 """
 
 from __future__ import annotations
@@ -78,10 +78,10 @@ class Release:
         attack: of a byzantine worker; None for an honest one.
 
     Attributes:
-        known: float32 (size,), what all neighbours know of the vector; None where a change is not asked for.
+        known: float32 (size,), what all neighbours know of the vector; None if the vector is not clipped by its change.
         seen: with `zip`, the newest vector for a neighbour. There `known` must not leave: it has the worker's own
             share, which cancels the noise of the others. None before the first release.
-        last_noise: the noise that the next release takes back; None for none.
+        last_noise: the noise that the next release subtracts; None for none.
         clipped: how many releases were longer than the clip.
     """
 
@@ -100,7 +100,7 @@ class Release:
         return self._name == MODEL and bool(self._clip or self._attack)
 
     def __call__(self, step: int, exchange: int, values: np.ndarray) -> np.ndarray:
-        """The vector as all neighbours may see it, and as it stays.
+        """The vector as all neighbours may see it, and as this worker keeps it.
 
         Args:
             step: of the algorithm.
@@ -124,14 +124,14 @@ class Release:
         change = values.copy() if self.known is None else values - self.known
         if self._clip and not (length := norm(change)) <= self._clip:
             self.clipped += 1
-            # Of a change that is not finite, no part is known to be short enough.
+            # A non-finite change cannot be clipped, so it is dropped.
             change = change * np.float32(self._clip / length) if math.isfinite(length) else np.zeros_like(change)
         if self._attack is not None:
             change = self._attack(change)
         return change if self.known is None else self.known + change
 
     def draw(self, step: int, exchange: int) -> noise.Normal:
-        """The noise of one release; that of a seed depends on no release before, so that a resumed run repeats."""
+        """The noise of one release; with a seed it is independent of earlier releases, so a resume is exact."""
         seed = None if isinstance(self._wanted, NoNoise) else self._wanted.seed
         if seed is None:
             return noise.normal()

@@ -1,12 +1,12 @@
 """The runner of `OnGraph`: an algorithm whose workers exchange vectors with their neighbours.
 
-    step of the algorithm, with its exchanges -> moving average -> states for joiners
+    step of the algorithm, with its exchanges -> EMA -> states for joiners
 
 No worker is special, and a worker follows its neighbours alone. The graph is a pure function of the settings and the
 round (`peers.vectors.graph`). Each kind of exchange has a file: `degan.runtime.on_graph.averages`,
 `degan.runtime.on_graph.offers`.
 
-What always holds: with slack 0, and a seed for the noise, a run repeats bit by bit.
+Invariants: with slack 0, and a seed for the noise, a run is bitwise reproducible.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Way(Protocol):
         rounds: of states, in one exchange.
         round: the newest one.
         given: the names of the learner's vectors that a joiner gets.
-        keeps_own: whether a worker that returns goes on from its own checkpoint, however far the others are.
+        keeps_own: whether a restarted worker resumes from its own checkpoint, however far ahead the others are.
     """
 
     rounds: int
@@ -69,7 +69,7 @@ class Way(Protocol):
         """The layout of a state."""
 
     def begin(self, states: Neighbours, round: int, saved: Mapping[str, np.ndarray]) -> None:
-        """Go on after a round.
+        """Continue after a round.
 
         Args:
             saved: the result of `state` then, among others; empty for a beginning or another worker's state.
@@ -81,7 +81,7 @@ class Way(Protocol):
         Args:
             step: of the algorithm.
             index: the number of the exchange in the step, from 0.
-            each, vectors: as of `OnGraph.exchange`; one of them is given.
+            each, vectors: see `OnGraph.exchange`; one of them is given.
         """
 
     def state_for_joiner(self) -> tuple[dict[str, np.ndarray], Counters]:
@@ -91,7 +91,7 @@ class Way(Protocol):
         """The vectors for a checkpoint."""
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:
-        """The figures of `Neighbours.stats` with those of this kind."""
+        """The values of `Neighbours.stats` with those of this kind."""
 
     def close(self) -> None:
         """Release all resources."""
@@ -190,7 +190,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     @functools.cached_property
     def _gap(self) -> float | None:
-        """Of a graph that stays the same. With symmetric weights it bounds how far the workers are apart."""
+        """The spectral gap of a static graph. With symmetric weights it bounds the distance between the workers."""
         graph = self.graph
         is_left_out = graph.is_large and self._settings.mode_as(Gossip).gossip != "chebyshev"
         return None if graph.is_dynamic or is_left_out else graph.spectral_gap()
@@ -223,7 +223,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self.meeting.check()
         last = round // rounds
         if last != step and not is_own:
-            # The weights are a neighbour's, so what belongs to the checkpoint's is of no use.
+            # The weights are a neighbour's, so the rest of the checkpoint does not fit them.
             arrays, values = {}, {}
         # A model that the algorithm loads at its start is private, so the way begins with the one before.
         way.begin(self._states, round, arrays)

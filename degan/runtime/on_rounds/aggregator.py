@@ -47,11 +47,11 @@ class Aggregator(abc.ABC):
 
     @abc.abstractmethod
     def add(self, answer: Received) -> None:
-        """Take a worker's answer, with the memory of its values; a leader does so while others are on their way."""
+        """Add a worker's answer and take ownership of its memory; other answers may still be in transit."""
 
     @abc.abstractmethod
     def close(self) -> bool:
-        """No more answers come; returns whether there is a result. Without one the round is void."""
+        """Stop accepting answers; returns whether there is a result. Without one the round is void."""
 
     @abc.abstractmethod
     def result(self) -> Answers:
@@ -59,7 +59,7 @@ class Aggregator(abc.ABC):
 
     @abc.abstractmethod
     def release(self) -> list[np.ndarray]:
-        """After `merge`: the arrays whose memory may be used again."""
+        """After `merge`: the arrays whose memory may be reused."""
 
 
 class Aggregation(NamedTuple):
@@ -80,7 +80,7 @@ class Aggregation(NamedTuple):
     log: Callable[[str], None] = lambda line: None
 
     def begin(self, shared: np.ndarray, asked: int) -> Aggregator:
-        """The aggregator of a round in which so many workers answer to these shared vectors, as one."""
+        """The aggregator of a round that asks `asked` workers; `shared` has the concatenated shared vectors."""
         is_plain = in_rounds(self.settings.mode).reduce == "mean"
         return (PlainAggregator if is_plain else RobustAggregator)(self, shared, asked)
 
@@ -114,7 +114,7 @@ class PlainAggregator(Aggregator):
             return robust.distance(answer, self._shared)
         if 1 not in sizes.values() or not robust.is_finite(answer):
             return robust.norm(answer)
-        # A single number, such as FedNova's count of steps, is no change: a fast site would be far larger than usual.
+        # A single number, such as FedNova's count of steps, is not an update: it would make a fast site an outlier.
         vectors = names.split(answer, sizes, sizes).values()
         return math.hypot(*(robust.norm(vector) for vector in vectors if vector.size > 1))
 

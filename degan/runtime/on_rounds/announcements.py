@@ -44,7 +44,7 @@ class Announcements:
         return found
 
     def await_end(self, step: int, tried: Received | None) -> Announced | None:
-        """Wait for the result of `_end_of`, other than one that was of no use; None if this worker leads."""
+        """Wait for the result of `_end_of`, other than the unusable one in `tried`; None if this worker leads."""
         return self._await(lambda newest: self._end_of(step, tried, newest), f"the end of round {step}")
 
     def _end_of(self, step: int, tried: Received | None, newest: Announced | None) -> Announced | None:
@@ -75,7 +75,7 @@ class Announcements:
         """Wait for an announcement; None if this worker leads. One counts even if its sender has left since.
 
         Args:
-            wanted: called with the newest announcement in force; returns the awaited one, if it has come.
+            wanted: called with the newest announcement in force; returns the awaited one, if it has arrived.
             is_off: ends the wait without an announcement.
         """
         found: list[Announced] = []
@@ -121,7 +121,7 @@ class Announcements:
     # --- what is announced --------------------------------------------------------------------
 
     def note(self, received: Received) -> None:
-        """Take over a leader's state of the whole run, so that this worker could continue as the leader."""
+        """Adopt a leader's state of the whole run, so that this worker could continue as the leader."""
         fields = received.fields
         self._state.adopt(fields)
         if isinstance(fields.get("left_out"), list) and self._me in fields["left_out"]:

@@ -3,7 +3,7 @@
 | on a board | has |
 | ---------- | --- |
 | round_start | the vectors for the cohort of a round: the shared ones, or those of `ask` |
-| round_end  | the shared vectors after a sync point, with the moving average of the generator |
+| round_end  | the shared vectors after a sync point, with the EMA of the generator |
 | shared     | the same for the workers that may lead, where the cohort gets something else |
 
 The moments of an optimiser that `merge` uses are beside these on boards of their own: the next leader alone reads them.
@@ -32,11 +32,11 @@ from peers.rounds.layout import RoundLayout
 
 # The kinds of an answer: as it is, or in a secure sum.
 RESULT, MASKED = "result", "masked"
-# The vectors of a state: all shared vectors, G's moving average, and for the next leader the moments of an optimiser.
+# The vectors of a state: all shared vectors, G's EMA, and for the next leader the moments of an optimiser.
 MODEL, SMOOTH, MOMENTS = "model", "smooth", "moments"
 # The vectors of `ask`, where an algorithm has that method, and then the board that the shared vectors have.
 ASKED, SHARED = "asked", "shared"
-# How many rounds the leader's boards keep; each has the name of the announcement of its models. A slow worker may still
+# How many rounds the leader's boards keep; each is named after the announcement of its models. A slow worker may still
 # read the model of the round before, and that of the newest sync point.
 KEPT = {"round_start": 2, "round_end": 1}
 # How many states the board for the workers that may lead keeps.
@@ -118,7 +118,7 @@ def has_scale(settings: Experiment, found: Rehearsal) -> bool:
 
 
 def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
-    """The moments of the shared networks, where the leader trains these and the others only look at them."""
+    """The moments of the shared networks, where the leader trains these and the others only read them."""
     if not found.asked or not found.learns:
         return []
     moments = filter(names.is_moment, learner.sizes)
@@ -134,7 +134,7 @@ def peers_of(settings: Experiment, worker: int) -> tuple[int, ...]:
 
 
 def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Needs:
-    """The needs of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
+    """The requirements of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
     layout = RoundLayout(bytes(8), kinds_of(settings, learner, found), states=states_of(settings, learner, found))
     sizes = {name: layout.on_boards.payload_bytes(name) for name in layout.states}
     streams: list[tuple[str, ...]] = [(answer_kind(settings),)] * min(len(leaders_of(settings)), settings.workers - 1)

@@ -32,7 +32,7 @@ class Round(NamedTuple):
     """A round as its leader has announced it.
 
     Attributes:
-        began_s: when (monotonic).
+        began_s: the time of the announcement (monotonic).
         deadline_s: how long its answers are awaited.
         is_swap: whether the members then pass a network on.
     """
@@ -120,7 +120,7 @@ class Leader:
             # In a repeated round the others may have swapped with this worker's former incarnation.
             fields["is_swap"] = self._state.joined_at != step - 1 and self._cohort.swaps_after(step, len(cohort))
         self._rounds.session.publish("round_start", step, fields)
-        # The members hear of the round, and wait for its vectors, while this worker still sends them.
+        # The members learn of the round, and wait for its vectors, while this worker is still sending them.
         asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()))
         self._state.note_asked(cohort)
         gathered = self._gather(Round(step, cohort, began, deadline_s, bool(fields.get("is_swap"))), asked)
@@ -136,7 +136,7 @@ class Leader:
         self._rounds.messages.open_round("result", step)
 
     def _gather(self, round: Round, asked: Vectors) -> Gathered:
-        """Take this worker's own part in a round, and wait for the others' answers."""
+        """Do this worker's own part of a round, and wait for the others' answers."""
         own, losses = self._member.answer(asked) if self._me in round.cohort else (None, {})
         if own is not None and round.is_swap:
             self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
@@ -197,7 +197,7 @@ class Leader:
         return self._needs_a_peer and not self._rounds.roster.members()
 
     def _withdraw(self, step: int) -> None:
-        """Take a round back. Raises DesertedError."""
+        """Withdraw a round. Raises DesertedError."""
         self._state.withdraw()
         self._link.rendezvous.lease.show(term=self._state.term)
         self._rounds.clear("round_start")
@@ -213,7 +213,7 @@ class Leader:
         live: list[int] = []
 
         def look() -> bool:
-            # A worker that still catches up could not answer, and the others would wait for it.
+            # A worker that is still catching up could not answer, and the others would wait for it.
             live[:] = sorted({*self._rounds.roster.members(), *mine})
             self._incarnations = self._rounds.roster.incarnations()
             return bool(live) or self._needs_a_peer
@@ -230,7 +230,7 @@ class Leader:
         if own_s > self._mode.deadline.ceiling_s:
             # A round takes longer than the ceiling, so the others get as long as this worker has needed.
             left_s = max(left_s, own_s)
-        # Peers that are all silent may be dead, which only their leases tell.
+        # Peers that are all silent may be dead, which only their leases show.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
         others = [worker for worker in cohort if worker != self._me]
         return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)

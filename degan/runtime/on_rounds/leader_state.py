@@ -31,7 +31,7 @@ class LeaderState:
 
     Args:
         me: this worker's number.
-        leadership, deadline, choices: have the term, the times of the answers, and the memory of balanced sampling.
+        leadership, deadline, choices: have the term, the times of the answers, and the state of balanced sampling.
 
     Attributes:
         step: the round of this worker.
@@ -92,7 +92,7 @@ class LeaderState:
         self._has_discarded = False
 
     def adopt(self, fields: Mapping[str, Any]) -> None:
-        """Take over the fields of any announcement; the inverse of `announce`."""
+        """Adopt the fields of any announcement; the inverse of `announce`."""
         if isinstance(fields.get("stop_at"), int):
             self.stop_at = fields["stop_at"]
         if isinstance(fields.get("void"), int):
@@ -102,7 +102,7 @@ class LeaderState:
             self._deadline.suggest(deadline_s)
 
     def note_start(self, message: Received) -> list[int]:
-        """Take over the start of a round; returns its cohort. Raises MessageError."""
+        """Adopt the start of a round; returns its cohort. Raises MessageError."""
         cohort, sampled = message.fields.get("cohort"), message.fields.get("sampled")
         if not isinstance(cohort, list) or not all(isinstance(worker, int) for worker in cohort):
             raise MessageError("malformed", f"round {message.round} has no cohort")
@@ -150,7 +150,7 @@ class LeaderState:
         self.asked = len(cohort)
 
     def note_gathered(self, answered: int, left_out: list[int], is_void: bool) -> None:
-        """This worker's round is over: so many answers can be used, and those of these workers cannot."""
+        """This worker's round is over: `answered` answers are usable, and those of `left_out` are not."""
         self.answered, self._left_out = answered, [worker for worker in left_out if worker != self._me]
         self.void_rounds += is_void
 
@@ -164,7 +164,7 @@ class LeaderState:
         self._has_discarded = True
 
     def withdraw(self) -> None:
-        """Take a round back. It is led again in the next term, in which no earlier announcement or answer counts."""
+        """Withdraw a round. It is led again in the next term, in which no earlier announcement or answer counts."""
         self._leadership.raise_term(self.term + 1)
 
     # --- statistics and checkpoints -----------------------------------------------------------

@@ -1,4 +1,4 @@
-"""All that the parts of one worker in rounds have in common: the settings, and the way to the peers."""
+"""What the parts of a worker in rounds share: the settings, and the connection to the peers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class DesertedError(Exception):
 
 @dataclass
 class Traffic:
-    """The bytes that a worker has sent and received, by the formula."""
+    """The bytes that a worker has sent and received, as predicted from the layout."""
 
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -40,7 +40,7 @@ class Link:
     Attributes:
         me: this worker's number.
         rehearsal: the vectors that the algorithm sends.
-        log: called with one line for a person.
+        log: called with each log line.
         predicted: each part adds its own transfers.
     """
 

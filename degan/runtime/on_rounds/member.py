@@ -105,7 +105,7 @@ class Member:
 
 
 def _attacked(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:
-    """A vector of a byzantine worker, whose change is another one than it should be."""
+    """A vector of a byzantine worker, with the attack applied to its update."""
     if before is None or before.size != vector.size:
         return attack(vector)
     return np.asarray(before + attack(vector - before))

@@ -3,7 +3,7 @@
 The workers that trained in the newest round have its model. A successor asks one after the other, and the first model
 that fits the announcement of that round counts.
 
-What always holds: a recalled model is used only if it has the digest that its leader announced, so a worker that
+Invariants: a recalled model is used only if it has the digest that its leader announced, so a worker that
 answers with anything else only costs time.
 """
 
@@ -32,11 +32,11 @@ MISSED = (StalledError, BusError, MessageError)
 
 
 class Recall:
-    """One worker's part in it, from the main thread.
+    """Asks for the newest model, or provides it; main thread only.
 
     Args:
         rounds: the rounds with the peers.
-        log: called with one line for the user.
+        log: called with each log line.
     """
 
     def __init__(self, rounds: Rounds, log: Callable[[str], None]):
@@ -59,7 +59,7 @@ class Recall:
         """The model with this digest, float32 (model,), from one of these workers; None if nobody has it.
 
         Args:
-            patience_s: how long all of them may take; they may still be training.
+            patience_s: the timeout for all of them together; they may still be training.
         """
         until_s = time.monotonic() + patience_s
         for worker in workers:
@@ -123,7 +123,7 @@ def join(
         patience_s: how long to wait for an announcement that is as new as the leases.
         may_lead: whether this worker leads where no other worker does.
         catch_up: fetches the state that an announcement names; raises one of `MISSED`.
-        log: called with one line for the user.
+        log: called with each log line.
 
     Returns:
         the newest round that is over for this worker, and a leader's announcement of it; None where no worker leads.

@@ -5,7 +5,7 @@
     leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
 
 Here the parts of `degan.runtime.on_rounds` are put together: `leader` and `member` have the two sides of a round,
-`aggregator` has the way from the answers to `merge`, and `leader_state` all that a leader knows and passes on.
+`aggregator` prepares the answers for `merge`, and `leader_state` has all that a leader knows and passes on.
 
 With `privacy.secure_sum` both sides are those of `degan.runtime.secure_sum`.
 
@@ -17,7 +17,7 @@ and all workers do at a sync point. When the leader is gone, the next live worke
 newest model from the node of the dead leader, or else from a worker that has trained it. With `standby: k` the workers
 that may lead read the model in every k-th round as well. The optimisers' moments stay with their worker
 (`optimiser_state: keep`), are reset in every round (`reset`), or are averaged and sent with the model (`average`). The
-workers that may lead keep G's moving average, in which a round counts as `local_steps` steps. The rounds that a worker
+workers that may lead keep G's EMA, in which a round counts as `local_steps` steps. The rounds that a worker
 has not read count with the next one.
 
 A restarted worker takes part in the next round, or in its own where `degan.settings.script.holds_rounds_open`.
@@ -25,9 +25,9 @@ A worker that was too slow for a round continues with the newest round.
 A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
 state.
 
-What always holds: between two rounds there is one model. A member that dies is missing from its round only. When the
-leader dies, at most its round is lost, as long as its node or one member of that round lives. Where `ask` gives
-something else than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
+Invariants: between two rounds there is one model. A member that dies is missing from its round only. When the
+leader dies, at most its round is lost, as long as its node or one member of that round lives. Where `ask` returns
+something other than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
 """
 
 from __future__ import annotations
@@ -395,7 +395,7 @@ class RoundsRunner(PeerRunner[Rounds]):
             peer < self._me and may_lead(peer) for peer in self._rounds.roster.reached(self._state.step)
         )
 
-    # --- figures and the checkpoint ---------------------------------------------------------------
+    # --- statistics and checkpoints ---------------------------------------------------------------
 
     def stats(self) -> dict[str, Any]:
         found = self._rounds.stats()

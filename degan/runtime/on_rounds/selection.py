@@ -1,10 +1,10 @@
-"""The cohort of a round, and the weight of each answer: pure functions, and `Choices`, which gives them the facts.
+"""The cohort of a round, and the weight of each answer: pure functions, and `Choices`, which supplies their inputs.
 
 How balanced sampling works: for each class, the leader counts the samples that all cohorts so far have held. The
 leader fills a cohort one worker at a time: it picks the class that has been seen least, and adds the next worker that
 holds this class, round robin. So classes that few workers hold are trained on as often as the others.
 
-What always holds: no function here reads a clock, or a random generator that is kept between calls. `uniform` depends
+Invariants: no function here reads a clock, or a random generator that is kept between calls. `uniform` depends
 on (seed, round) only, `balanced` on its state only. This state is a few integers. A leader announces them with each
 round, so that its successor continues where the leader stopped. The order of `live`, of `answered` and of a mapping has
 no effect.
@@ -100,7 +100,7 @@ def cohort_size(fraction: float, live: int) -> int:
 def quorum(share: float, asked: int) -> int:
     """How many answers a round needs: `share` of the workers that were asked, rounded up.
 
-    Rounding alone can put a product of floats above its whole number. So 0.28 x 25 workers are 7, not 8.
+    Rounding alone can put a product of floats above its exact integer value. So 0.28 x 25 workers are 7, not 8.
     """
     return math.ceil(round(share * asked, 6))
 
@@ -311,10 +311,10 @@ class Choices:
 
     Args:
         settings: the experiment.
-        peer_infos: facts about each worker: `samples`, and `histogram` if it is shared.
+        peer_infos: metadata about each worker: `samples`, and `histogram` if it is shared.
 
     Attributes:
-        sampled: the memory of balanced sampling, which goes on with the next leader.
+        sampled: the state of balanced sampling, which the next leader inherits.
         has_all: whether each cohort has all workers that are here.
     """
 
@@ -324,7 +324,7 @@ class Choices:
         self.has_all = self._mode.cohort is None and self._mode.fraction == 1
 
     def to_plain(self) -> dict[str, Any] | None:
-        """The memory of balanced sampling, for an announcement or a checkpoint."""
+        """The state of balanced sampling, for an announcement or a checkpoint."""
         return self.sampled.to_plain() if self.sampled else None
 
     def load_plain(self, plain: Any) -> None:
@@ -332,7 +332,6 @@ class Choices:
         self.sampled = BalancedState.from_plain(plain)
 
     def peer_info(self, worker: int) -> dict[str, Any]:
-        """The facts about a worker."""
         return self._peer_infos.get(worker, {})
 
     def sample(self, live: list[int], step: int) -> list[int]:
@@ -375,10 +374,10 @@ class Choices:
 
 
 class Cohort(Choices):
-    """The choices of a leader that asks the others for their facts.
+    """The choices of a leader that fetches the others' metadata.
 
     Args:
-        peer_info: facts about this worker: `samples`, and `histogram` if it is shared.
+        peer_info: metadata about this worker: `samples`, and `histogram` if it is shared.
     """
 
     def __init__(self, link: Link, peer_info: dict[str, Any]):

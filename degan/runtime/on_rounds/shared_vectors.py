@@ -2,11 +2,11 @@
 
 `HeldVectors` is their value, without I/O, which the arena uses too; `SharedVectors` adds the boards.
 
-All shared vectors travel as one. Mostly the cohort gets them in each round. Where `ask` gives something else, they are
-on a board for the workers that may lead, with all that the next leader needs, after every `standby` rounds
+All shared vectors travel concatenated. Usually the cohort gets them each round. Where `ask` gives something else, they
+are on a board for the workers that may lead, with all that the next leader needs, after every `standby` rounds
 (`on_demand`: after each).
 
-What always holds: a version has one value on all workers, because a vector is rounded as it travels before it counts.
+Invariants: a version has one value on all workers, because a vector is rounded as it travels before it counts.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class HeldVectors:
     # --- by name and as one -------------------------------------------------------------------
 
     def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
-        """The vectors that a method has returned as one. Raises UsageError: they are others than at first."""
+        """The vectors that a method has returned as one. Raises UsageError: they differ from those of the rehearsal."""
         if (found := returned(self._name, method, vectors)) != sizes:
             raise UsageError(f"{self._name}.{method}: returned {sizes} at first, and now {found}")
         parts = [vectors[name] for name in sizes]
@@ -158,17 +158,17 @@ class HeldVectors:
         newest = weakref.ref(received)
         del received
         if (kept := newest()) is not None:
-            # The memory of the answers is used again.
+            # The memory of the answers is reused.
             kept.keep()
         return merged
 
 
 class SharedVectors(HeldVectors):
-    """One worker's part in them, from the main thread.
+    """Posts and reads the shared vectors of one worker; main thread only.
 
     Attributes:
         version: of the model: the term of its leader, and the round after which it holds.
-        steps: the local steps one after the other that are in the model.
+        steps: the number of sequential local steps behind the model.
     """
 
     def __init__(self, link: Link, training: Training):
@@ -190,7 +190,7 @@ class SharedVectors(HeldVectors):
         self._question: np.ndarray | None = None
 
     def adopt(self, model: np.ndarray, version: Version, steps: int) -> None:
-        """Take over new shared vectors; a worker that may lead updates G's moving average as well."""
+        """Adopt new shared vectors; a worker that may lead updates G's EMA as well."""
         self._rounds.reuse([self.model])
         self.model, self.version = model, version
         more, self.steps = max(0, steps - self.steps), steps
@@ -284,7 +284,7 @@ class SharedVectors(HeldVectors):
         self._rounds.post(board, step, vectors, kept, extras)
         self._predicted.add(sent_bytes=sum(self._bytes[name] for name in vectors))
 
-    # --- with all that belongs to them --------------------------------------------------------
+    # --- with the EMA and the counters --------------------------------------------------------
 
     def end(self, step: int) -> dict[str, Any]:
         """As the leader at a sync point: post the state after a round; returns the fields that name it."""
@@ -341,7 +341,7 @@ class SharedVectors(HeldVectors):
         Args:
             newest: the newest announcement of a former leader's round.
             step, term: those in which this worker begins to lead.
-            patience_s: how long a worker that has them may take to give them.
+            patience_s: the timeout for a worker that has them.
         """
         lost = 0 if newest is None or version_of(newest) <= self.version else self._get(newest, patience_s)
         if self.is_apart and step > 1:
@@ -372,7 +372,7 @@ class SharedVectors(HeldVectors):
         return 0
 
     def digest(self) -> str:
-        """The digest by which a successor knows the model."""
+        """The digest by which a successor verifies the model."""
         return digest_of(self.model)
 
     def is_wanted(self) -> bool:

@@ -1,11 +1,11 @@
-"""Swaps of a network: sent after a round, loaded when it has come, given to workers that join.
+"""Swaps of a network: sent after a round, loaded on arrival, and copied to workers that join.
 
 After its answer in a round with a swap each worker sends its network to the worker that the derangement names, and
 waits for its incoming one. The wait is limited so that no worker misses a round. When the next round has begun, the
 worker continues with its own network. The incoming one is loaded between two later rounds, if it comes before the
 deadline. A worker that joins asks a live worker, drawn at random, for a copy of its network.
 
-What always holds: a network is replaced only by one that has come whole and is finite. Each incoming network is either
+Invariants: a network is replaced only by one that is complete and finite. Each incoming network is either
 loaded or counted as missed.
 
 Source: the swap of Hardy, Le Merrer, Sericola, "MD-GAN", IPDPS 2019, algorithm 1. There each worker draws another
@@ -87,8 +87,8 @@ class Swaps:
         network: the name of the network that is swapped; "" where none is. Also an attribute.
 
     Attributes:
-        done, missed: how many networks have come by a swap, and how many expected ones have not.
-        givers: how many have come from each worker.
+        done, missed: how many networks have arrived by a swap, and how many expected ones have not.
+        givers: how many have arrived from each worker.
     """
 
     def __init__(self, link: Link, learner: Learner, network: str):
@@ -134,7 +134,7 @@ class Swaps:
             waited_s = time.monotonic() - newest[1].at_s
             return newest[1].round > step + 1 or waited_s > incoming.grace_s
 
-        # `take` logs a network that has not come by the deadline.
+        # `take` logs a network that has not arrived by the deadline.
         with contextlib.suppress(StalledError):
             self._roster.until(
                 lambda: self._come(incoming) or self._is_lost(incoming) or is_late(),
@@ -144,7 +144,7 @@ class Swaps:
         self.take()
 
     def take(self) -> None:
-        """Between two rounds: load the incoming network if it has come, or give it up if it is lost or late."""
+        """Between two rounds: load the incoming network if it has arrived, or give it up if it is lost or late."""
         incoming = self._incoming
         if incoming is None:
             return
@@ -188,7 +188,7 @@ class Swaps:
         """Join at a round: begin with the network of a live worker, or with this worker's if none comes.
 
         Args:
-            patience_s: how long to try.
+            patience_s: the timeout.
             but: workers that do not train.
         """
         random = np.random.default_rng(spawn_seed(self._seed, "join", self._me, round))

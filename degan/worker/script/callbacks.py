@@ -1,4 +1,4 @@
-"""`degan.rounds` for a Trainer, which has the loop: a callback each for Lightning and Hugging Face.
+"""`degan.rounds` for a Trainer, which owns the loop: a callback each for Lightning and Hugging Face.
 
 A round is an epoch, or some optimiser steps. The weights are exchanged at its end, and the run decides when the Trainer
 stops. degan imports neither library; a callback derives from the class of the library that the script has imported.
@@ -54,7 +54,7 @@ class _Passes:
         return UsageError(f"{self._name}: {why}")
 
     def start(self, model: Any, loader: Any, kept: Sequence[Any], epochs: float | None, steps: float | None) -> None:
-        """Meet the peers, and open the first pass. The Trainer plans so many epochs and steps; None for no limit."""
+        """Meet the peers, and open the first pass. `epochs` and `steps` are the Trainer's limits, or None."""
         planned = epochs if self.steps is None else None if steps is None else steps / self.steps
         planned = None if planned is None else math.ceil(planned)
         self._model = model
@@ -88,7 +88,7 @@ class _Passes:
         if not self.loop.is_open and not self.is_over:
             self.loop.begin()
         if self.is_over and self._final is None:
-            # A Trainer may take a step before it heeds the request to stop.
+            # A Trainer may take a step before it honours the request to stop.
             self._final = {name: one.detach().to("cpu", copy=True) for name, one in self._model.state_dict().items()}
 
     def end_epoch(self) -> None:
@@ -102,11 +102,11 @@ class _Passes:
             self.loop.end()
 
     def resume_at(self, step: int) -> None:
-        """The Trainer has taken so many steps before the first pass."""
+        """Set the number of steps that the Trainer has taken before the first pass."""
         self._ended_at_step = step
 
     def finish(self, is_stopped_early: bool) -> None:
-        """The Trainer is done. One that has stopped early leaves; else the model gets the final weights."""
+        """The Trainer is done. After an early stop the site leaves; otherwise it gets the final weights."""
         if self._final is not None:
             self._model.load_state_dict(self._final)
         if self.loop.is_open:

@@ -24,7 +24,7 @@ def data_root(default: str | os.PathLike[str] | None = None) -> Path:
     """The folder with this site's data: `data.root`, or the `--root` of `degan join`.
 
     Args:
-        default: the folder where none is set, as in a plain `python train.py` without `$DEGAN_DATA_ROOT`.
+        default: the folder to use if none is set, as in a plain `python train.py` without `$DEGAN_DATA_ROOT`.
 
     Raises:
         UsageError: there is neither.
@@ -66,7 +66,7 @@ def is_other_rank() -> bool:
 
 
 def of_ranks(ranks: int) -> list[dict[str, str]]:
-    """The variables that torchrun would give to each of so many processes on this machine."""
+    """The variables that torchrun would give to each of `ranks` processes on this machine."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -78,7 +78,7 @@ def of_ranks(ranks: int) -> list[dict[str, str]]:
 
 
 def start(command: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None) -> subprocess.Popen[bytes]:
-    """Run a script with its arguments, as `python` does, in a process that ends with this one. For the main thread."""
+    """Run a script with its arguments, as `python` does, in a process that ends with this one. Main thread only."""
     # With this variable a script would not find the modules beside it.
     environment = {name: value for name, value in environment.items() if name != "PYTHONSAFEPATH"}
     wrapper = [sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid())]

@@ -1,4 +1,4 @@
-"""Which weights a call of `degan.score` is about, so that no figure is given to another model."""
+"""Tracks which weights a call of `degan.score` measures, so that no metric is attributed to another model."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def digest_of(tensors: Tensors) -> Digest:
 
 
 class _LastRun:
-    """Notes which networks run, to tell the user's model from a copy.
+    """Records which networks run, to distinguish the user's model from a copy.
 
     The hook is global, because one on the model would be copied and saved with it.
     """
@@ -55,7 +55,7 @@ class _LastRun:
         weakref.finalize(self, nn.modules.module.register_module_forward_pre_hook(note).remove)
 
     def is_of_copy(self) -> bool:
-        """Whether the last network to run with the layers of one of ours has other weights; forgets what has run."""
+        """Whether the last network that ran with the model's architecture has other weights; resets the record."""
         ran = [module for one in reversed(self._ran.values()) if (module := one()) is not None]
         self._ran.clear()
         for network in self._networks.values():
@@ -80,11 +80,11 @@ class Evidence:
         names: of the tensors that training may change.
         is_closed: whether the script has left its loop.
         test: of the final model; None while there is none.
-        why_no_test: for the user.
-        is_validating: whether a Trainer validates now, so that a score is no test even after the loop.
-        may_repeat: whether the Trainer does not tell that, so that a score which repeats `validation` is one too.
+        why_no_test: the reason, for the user.
+        is_validating: whether a Trainer validates now, so that a score is not a test even after the loop.
+        may_repeat: whether the Trainer does not report that, so that a repeat of `validation` counts as validation.
         has_repeated: whether that has happened.
-        validation: the newest one.
+        validation: the most recent one.
     """
 
     def __init__(self, networks: Mapping[str, nn.Module]):
@@ -115,14 +115,14 @@ class Evidence:
         self._newest = None
 
     def is_late_validation(self, scores: Scores) -> bool:
-        """Whether these scores come after the loop, and are no test because a Trainer has validated again."""
+        """Whether these scores come after the loop, and are not a test because a Trainer has validated again."""
         if self.is_closed and self.may_repeat and self.validation is not None and scores.repeats(self.validation):
             self.has_repeated = True
             return True
         return self.is_closed and self.is_validating
 
     def add(self, scores: Scores) -> Digest:
-        """Note the scores of the present weights; returns their digest. Raises UsageError: these were scored before."""
+        """Note the scores of the current weights; returns their digest. Raises UsageError: these were scored before."""
         digest = digest_of(self.tensors())
         if self._last_run is not None and self._last_run.is_of_copy():
             self.why_no_test = OF_COPY

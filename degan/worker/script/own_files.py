@@ -2,8 +2,8 @@
 
     python -m degan.worker.script.own_files OUTPUT train.py ARGUMENTS       in a folder that `mirror` has made
 
-Paths within the working folder are safe, whatever library writes them: it is new, and has links to the inputs only.
-An older file that is reached by an absolute path or a link is protected from this process. `open`, `torch.save`,
+Paths within the working folder are safe, whatever library writes them: the folder is new, and has links to the inputs
+only. An older file that is reached by an absolute path or a link is protected from this process. `open`, `torch.save`,
 safetensors and renames get a private copy in `ELSEWHERE`; any other change that Python sees is refused.
 """
 
@@ -34,7 +34,7 @@ ELSEWHERE = "elsewhere"
 def mirror(source: Path, target: Path, since_s: float, inputs: Collection[Path], hidden: Path) -> None:
     """Make `target` look as `source` did before the first run, so a script finds its inputs and none of its results.
 
-    The folder of `target` gets links to the neighbours of `source`.
+    The parent of `target` gets links to the siblings of `source`.
 
     Args:
         since_s: when the first run began (seconds since 1970); newer files are left out.
@@ -81,7 +81,7 @@ def mirror(source: Path, target: Path, since_s: float, inputs: Collection[Path],
 
 
 def unlink_inputs(folder: Path) -> None:
-    """Leave only what the script has written, so that a copy of the run folder takes no data along."""
+    """Leave only what the script has written, so that a copy of the run folder contains no data."""
     for home, folders, files in os.walk(folder, topdown=False):
         for path in (Path(home, name) for name in (*folders, *files)):
             with contextlib.suppress(OSError):
@@ -130,7 +130,7 @@ class Guard:
         return path if has_content and found.st_mtime < self._began_s else None
 
     def _private(self, file: Any, is_written: bool, is_kept: bool = False) -> Any:
-        """The private copy of a protected file, once it is written; else the file itself."""
+        """The private copy of a protected file, once it is written; otherwise the file itself."""
         path = self._protected(file)
         if path is None or path.is_dir():
             return file

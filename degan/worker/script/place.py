@@ -1,4 +1,4 @@
-"""The user's own line: where a script has called `degan.rounds`, or has failed."""
+"""Source locations for errors: where a script has called `degan.rounds`, or has failed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def at_line(frames: traceback.StackSummary, text: str, script: str = "") -> Usag
 
 
 class Call:
-    """The call of `degan.rounds` that is going on, with the caller's variables that hold the networks.
+    """The current call of `degan.rounds`, with the caller's variables that hold the networks.
 
     Args:
         model: the argument of the call.
@@ -50,8 +50,8 @@ class Call:
     def check_kept(self, is_idle: bool) -> None:
         """Refuse a network that the script has replaced: degan would send the old one.
 
-        One variable that holds another network may be a copy of the best one. So all that held the network must have
-        changed, unless the pass has left the model as it was (`is_idle`).
+        A single rebound variable may hold a copy of the best model. So a network counts as replaced only if all its
+        variables are rebound, or if any is and the pass has left the model unchanged (`is_idle`).
 
         Raises:
             UsageError: names a variable, or an entry of the dict.

@@ -1,6 +1,7 @@
-"""The processes of one script, as under torchrun: rank 0 is the worker, and the others get all from it.
+"""The processes of one script, as under torchrun: rank 0 is the worker, and the others get everything from it.
 
-They talk in a Gloo group of their own, on the CPU and without the script's timeout, because a round may take hours.
+They communicate in a Gloo group of their own, on the CPU and without the script's timeout, because a round may take
+hours.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Ranks:
         self._group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
 
     def tell(self, tree: Any = None, source: int = 0) -> Any:
-        """The source's value at every rank; one that `degan.training.state_tree` can hold."""
+        """Broadcast a value that `degan.training.state_tree` can serialise."""
         if self.count == 1:
             return tree
         is_source = self.rank == source
@@ -60,16 +61,16 @@ class Ranks:
 
     @torch.no_grad()
     def share(self, tensors: Tensors, names: list[str]) -> None:
-        """Give these tensors the values of rank 0."""
+        """Broadcast these tensors from rank 0, in place."""
         for name in names if self.count > 1 else ():
             values = tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format)
-            # As bytes, because Gloo does not know every type.
+            # As bytes, because Gloo does not support every dtype.
             dist.broadcast(values.reshape(-1).view(torch.uint8), 0, self._group)
             if self.rank:
                 tensors[name].copy_(values)
 
     def gather(self, kept: Kept) -> list[Kept]:
-        """The state of each rank. An object that is as at rank 0, such as most optimisers, is empty at the others."""
+        """The state of each rank. A state that equals rank 0's, as that of most optimisers does, is left empty."""
         if self.count == 1:
             return [kept]
         digests = [hashlib.sha256(_packed(one)).hexdigest() for one in kept]
@@ -78,7 +79,7 @@ class Ranks:
         return [kept, *(self.tell(own, source) for source in range(1, self.count))]
 
     def own_of(self, gathered: list[Kept]) -> Kept:
-        """This rank's state from the result of `gather`, which may be of fewer ranks."""
+        """This rank's state from the result of `gather`, which may come from a run with fewer ranks."""
         own = gathered[self.rank] if self.rank < len(gathered) else gathered[0]
         return [mine or first for mine, first in zip(own, gathered[0], strict=True)]
 

@@ -33,21 +33,21 @@ from degan.worker.script.site import Site, StopScript
 from degan.worker.script.turns import Finished, Train, Trained
 
 TRAIN, FINISH, STOP = "train", "finish", "stop"
-# So many passes may change nothing at the start, as with a learning rate that begins at 0.
+# How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MOST_IDLE_PASSES = 2
 
 
 class Rounds:
-    """The passes of a script that trains alone, and the interface of all. Iterate over it, or call its methods.
+    """The loop of a script that trains alone, and the base of the other loops. Iterate over it, or call its methods.
 
     Attributes:
         networks: by name, without wrappers such as DistributedDataParallel; a single one is `classifier`.
         index: of the open pass, from 0; between passes, of the next one.
-        is_open: whether a pass is going on.
+        is_open: whether a pass is in progress.
         is_finished: whether the model has the final weights.
         rank: of this process.
-        site: the worker of this process; None for a script that trains alone, and at other ranks than 0.
-        evidence: what `degan.score` has found.
+        site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
+        evidence: the results of `degan.score`.
     """
 
     site: Site | None = None
@@ -77,7 +77,7 @@ class Rounds:
             self.leave()
 
     def begin(self) -> int | None:
-        """End the open pass, and begin the next one; returns its index, or None where the loop is over."""
+        """End the open pass, and begin the next one; returns its index, or None when the loop is over."""
         self.end()
         if not self._is_ready and not self.is_finished and not self._has_left:
             self._advance(has_trained=False)
@@ -92,7 +92,7 @@ class Rounds:
             self._advance(has_trained=True)
 
     def finish(self) -> None:
-        """End the open pass, and leave the run if it has more."""
+        """End the open pass, and leave the run if passes remain."""
         self.end()
         self.leave()
 
@@ -105,11 +105,11 @@ class Rounds:
             self.site.leave()
 
     def note(self, **figures: float) -> None:
-        """Show training figures of the open pass, such as its loss, in the log, the live table and the report."""
+        """Show training metrics of the open pass, such as its loss, in the log, the live table and the report."""
         self._figures |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
 
     def take(self, scores: Scores) -> None:
-        """The result of `degan.score`. Raises UsageError: the model was scored before."""
+        """Record a result of `degan.score`. Raises UsageError: the model was scored before."""
         self.evidence.add(scores)
         if self.site is None:
             return
@@ -184,7 +184,7 @@ class WorkerRounds(Rounds):
         self._sums = self._changing_sums()
 
     def _ask(self, site: Site, kept: Any) -> tuple[str, int, Any]:
-        """Give the worker the result of a pass, if any, and load what follows; returns the news for all ranks."""
+        """Hand the result of a pass, if any, to the worker, and load the next weights; returns what all ranks do."""
         if kept is None:
             # The script may have loaded weights since it called `rounds`.
             site.learner.pull()
@@ -203,12 +203,12 @@ class WorkerRounds(Rounds):
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
     def _changing_sums(self) -> list[int]:
-        """Sums that show whether a pass has changed the model."""
+        """Checksums that show whether a pass has changed the model."""
         tensors = self._tensors.now()
         return sums_of([tensors[name] for name in self._changing]) if self.site else []
 
     def _check_trained(self, site: Site) -> None:
-        """Refuse a loop that trains something else than it shares. Raises UsageError."""
+        """Refuse a loop that trains another model than the shared one. Raises UsageError."""
         is_idle = self._changing_sums() == self._sums
         self._call.check_kept(is_idle)
         if not is_idle:
@@ -230,12 +230,12 @@ class _Process:
 
 
 def current() -> Rounds | None:
-    """The newest loop of this process."""
+    """The most recent loop of this process."""
     return _Process.loop
 
 
 def forget() -> None:
-    """Before a worker runs a script in this process."""
+    """Forget the loop, before a worker runs a script in this process."""
     _Process.loop = None
 
 
@@ -249,7 +249,7 @@ def rounds(
 
     Args:
         model: a network, or several by name. It may be compiled or wrapped in DistributedDataParallel.
-        samples: how many this site trains on, which is its weight in the mean.
+        samples: the number of this site's training samples, which is its weight in the mean.
         rounds: the number of passes, unless `run.steps` is set.
         keep: what a resume needs beside the model: the optimiser, the scheduler, anything with a `state_dict`.
 
@@ -293,7 +293,7 @@ def _count(name: str, value: Any, least: int) -> int:
 
 
 def _refuse(error: UsageError) -> NoReturn:
-    """End a worker's script because of its mistake."""
+    """End a worker's script because of a usage error."""
     if (here := site.current()) is not None:
         here.fail(error)
     print(f"error: {error}", file=sys.stderr, flush=True)

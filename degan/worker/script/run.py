@@ -1,4 +1,4 @@
-"""Run the user's script in a worker's process, as `python train.py` would, and turn its end into the worker's."""
+"""Run the user's script in a worker's process, as `python train.py` would, and derive the worker's exit code."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from degan.worker.script.site import Site, StopScript
 from degan.worker.script.starting import Starting
 from peers.errors import PeersError
 
-# How long the other ranks may run on after rank 0.
+# How long the other ranks may keep running after rank 0 has ended.
 RANKS_END_S = 60.0
 POLL_S, SAME_ERROR_S = 0.2, 10.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
-    """Run the script as another rank than 0; returns the exit code."""
+    """Run the script as a rank other than 0; returns the exit code."""
     os.environ.update(environment.of_site(settings, worker))
-    # torchrun passes a signal on to all ranks, and rank 0 ends the others after the pass.
+    # torchrun forwards a signal to all ranks, and rank 0 ends the others after the pass.
     for number in SIGNALS:
         signal.signal(number, lambda number, frame: None)
     _reset_signals_in_forks({})
@@ -124,7 +124,7 @@ def _execute(command: Sequence[str]) -> BaseException | None:
 
 
 def _error_of(ending: BaseException | None, script: str) -> UsageError | None:
-    """The line for the exception that has ended a script; its traceback, from the user's code on, is printed."""
+    """The one-line error for the exception that ended a script. Prints the traceback from the user's code down."""
     if ending is None or isinstance(ending, StopScript) or isinstance(ending, SystemExit) and not ending.code:
         return None
     frames = traceback.extract_tb(ending.__traceback__)
@@ -181,7 +181,7 @@ def _watch(here: Site, children: Sequence[subprocess.Popen[bytes]], is_over: thr
     """End the process if a rank fails before the loop, where rank 0 would wait half an hour for it."""
     while not is_over.wait(POLL_S) and rounds.current() is None:
         for rank, child in enumerate(children, start=1):
-            # Rank 0 mostly has the same error a moment later, and explains it.
+            # Rank 0 usually hits the same error a moment later, and reports it properly.
             if child.poll() and not is_over.wait(SAME_ERROR_S):
                 here.console.error(f"rank {rank} of the script has failed before its loop; see its lines above")
                 _announce_failure(here)

@@ -1,4 +1,4 @@
-"""`degan.score`: a script's evidence, as validation inside its loop and as the test after it."""
+"""`degan.score`: a script's validation inside its loop, and its test after it."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def score(
         degan.score(logits, labels, metrics="auroc", patients=ids)
         degan.score({"dice": dice_of_each_scan}, patients=ids)
 
-    The first metric ranks models, and decides the verdict. Nothing is recorded before the loop, at other ranks than 0,
+    The first metric ranks models, and decides the verdict. Nothing is recorded before the loop, on other ranks than 0,
     or in a plain `python train.py`.
 
     Args:
-        outputs: the model's, with a row for each case. Without `targets`: by metric, a value for each case, of which
-            NaN leaves the case out.
+        outputs: the model's outputs, with a row for each case. Without `targets`: a dict with a value for each case by
+            metric; NaN leaves the case out.
         targets: with a row for each case.
         metrics: "accuracy", "auroc" or "loss" of logits; a function of outputs and targets; an object of torchmetrics;
             or a list or dict of these. A function returns a number, a value for each case, or a dict of such.
-        patients: the name or number of each case's patient; without them each case is its own.
+        patients: the name or number of each case's patient; by default each case is a patient of its own.
         better: "higher" or "lower" by metric, for names that degan does not know.
 
     Returns:

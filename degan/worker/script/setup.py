@@ -27,7 +27,7 @@ from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.setup import Setup
 
 KEPT, EXACT, MODE = "keep.", "exact.", "mode."
-# The script may read anything, so no digest can vouch for its data.
+# The script may read anything, so its data has no digest.
 DATA_DIGEST = "script"
 
 
@@ -112,7 +112,7 @@ class ScriptSetup(Setup):
 
     def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
         learner, (arrays, mode_values) = self.learner, mode_state
-        # An algorithm computes with all digits of the vectors, also where the model has fewer.
+        # The algorithm computes in float32, even if the model has a lower precision.
         exact = learner.state()[0] if learner.is_rounded else {}
         optimiser = {
             f"{prefix}{name}": torch.from_numpy(array)

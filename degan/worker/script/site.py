@@ -3,7 +3,7 @@
     script   ... degan.rounds | pass 1 |          | pass 2 |      | code after the loop |
     worker                    meet     exchange, save      ... end                      report, verdict
 
-The threads of the lease and of the wire run all the time, so a pass may take hours.
+The heartbeat and network threads keep running, so a pass may take hours.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Site:
         home: its folder.
         folder, began_s: where the script was started, and when (seconds since 1970).
         step: of the open pass, or of the final model.
-        learner: there after `start`.
-        failure: the script's mistake that has ended its loop.
-        kept, is_restored, passes, next_step: as of `degan.worker.script.setup.RunningScript`.
+        learner: set by `prepare`.
+        failure: the usage error that has ended the script's loop.
+        kept, is_restored, passes, next_step: see `degan.worker.script.setup.RunningScript`.
     """
 
     learner: ScriptLearner
@@ -68,7 +68,7 @@ class Site:
         self._first, self._starting, self._is_dry = first, starting, is_dry
         self._turns = Turns()
         self._setup: ScriptSetup | None = None
-        # The worker's newest message, which it waits to have answered; None before `start`.
+        # The worker's latest message, for which it awaits a reply; None before `start`.
         self._newest: ToScript | None = None
 
     # --- from the script's thread -------------------------------------------------------------
@@ -116,25 +116,25 @@ class Site:
             try:
                 self._newest = self._turns.to_worker(message)
             except KeyboardInterrupt as error:
-                # Before the first step a signal ends any wait, and nothing is there to save.
+                # Before the first step a signal ends any wait, and there is nothing to save.
                 self._newest = Ended(error)
         if isinstance(self._newest, Train | Finished):
             self.step = self._newest.step
         return self._newest
 
     def leave(self) -> None:
-        """Leave the peers now, where the worker waits for a pass."""
+        """Leave the run now, if the worker is waiting for a pass."""
         while isinstance(self._newest, Train):
             self.answer(Left())
 
     def fail(self, error: UsageError) -> NoReturn:
-        """Leave the peers because of a mistake of the script, and end the script."""
+        """Leave the run because of an error in the script, and end the script."""
         self.failure = self.failure or error
         self.leave()
         raise StopScript(2)
 
     def record(self, metrics: Sequence[Metric]) -> None:
-        """Write metrics of the present step."""
+        """Write metrics of the current step."""
         if self._setup is not None and not isinstance(self._newest, Ended):
             self._setup.record(self.step, list(metrics))
 

@@ -19,7 +19,7 @@ TELL_AFTER_S = 5.0
 
 
 class Starting:
-    """Shows that a worker's script has not reached its loop, if the worker's folder exists, as under a launcher."""
+    """A lock that is held until the script reaches its loop. It needs the worker's folder, which a launcher creates."""
 
     def __init__(self, home: Path):
         self._path, self._file = home.absolute() / FILE, None
@@ -28,13 +28,13 @@ class Starting:
 
     def end(self) -> None:
         if self._file is not None:
-            # The script's forks have the lock too, so the file itself must go.
+            # The script's forks inherit the lock, so the file itself must be deleted.
             self._path.unlink(missing_ok=True)
             self._file.close()
             self._file = None
 
     def await_others(self, log: Callable[[str], None]) -> None:
-        """As `end`, and wait for the other workers of the run folder."""
+        """Release the lock, and wait for the other workers of the run folder."""
         self.end()
         began_s, has_told = time.monotonic(), False
         while others := [path.parent.name[1:] for path in self._path.parents[1].glob(f"w*/{FILE}") if is_locked(path)]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 from typing import NamedTuple
 
-# A signal's handler runs only between two waits, if another thread has received the signal.
+# If another thread receives a signal, its handler runs only when the main thread wakes up.
 WAKE_S = 0.2
 
 
@@ -26,7 +26,7 @@ class Stopped(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """To the script: the worker's thread is over, with an exit code or an error."""
+    """To the script: the worker's thread has ended, with an exit code or an error."""
 
     result: int | BaseException
 
@@ -42,7 +42,7 @@ class Left(NamedTuple):
 
 
 class Exited(NamedTuple):
-    """To the worker: the script is over, with this error or none."""
+    """To the worker: the script has ended, with an error or without."""
 
     error: BaseException | None
 
@@ -59,7 +59,7 @@ class Turns:
         self._to_worker: queue.Queue[ToWorker] = queue.Queue()
 
     def to_worker(self, message: ToWorker | None) -> ToScript:
-        """From the script; None only waits."""
+        """Called by the script; with None it only waits."""
         if message is not None:
             self._to_worker.put(message)
         while True:
@@ -69,10 +69,10 @@ class Turns:
                 continue
 
     def to_script(self, message: ToScript) -> ToWorker:
-        """From the worker."""
+        """Called by the worker."""
         self._to_script.put(message)
         return self._to_worker.get()
 
     def end(self, result: int | BaseException) -> None:
-        """From the worker, as its last act."""
+        """The worker's last call."""
         self._to_script.put(Ended(result))

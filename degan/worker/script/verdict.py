@@ -55,7 +55,7 @@ class _StoppedError(Exception):
 
 
 def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> None:
-    """After this process's script has ended with the final model. That is saved, so a failure is only a warning."""
+    """Compute the verdict after the script has ended with the final model. The model is saved, so errors only warn."""
     loop = rounds.current()
     assert loop is not None and loop.site is not None, "the script has run its loop in this worker"
     site = loop.site
@@ -78,7 +78,7 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
 
 
 def _stored(site: Site, step: int, test: Scores | None) -> Verdict | None:
-    """The verdict of an earlier start with the same result, which spares the training."""
+    """The verdict of an earlier start with the same result, which avoids training again."""
     found = record.read(site.home)
     if found is None or found.overall is None or test is None or found.step != step:
         return None
@@ -121,9 +121,9 @@ class _Again:
     """Runs the script of a site without peers.
 
     Args:
-        folder: through which it talks with these runs.
+        folder: for the files that it exchanges with these runs.
         together: the test of the final model.
-        has_repeated: as of `Plan`.
+        has_repeated: see `Plan`.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class _Again:
         if not (path := self._folder / f"{name}{TEST}").exists():
             lines = output.read_text(errors="replace").strip().splitlines() if output.exists() else []
             site.console.warn(f"the run without peers has ended before its test: {''.join(lines[-1:])}; see {output}")
-            # The verdict may leave the site, and the script's own words must not.
+            # The verdict may leave the site, and the script's output must not.
             return f"the script has failed without peers; see {WITHOUT_PEERS}/{output.name} in the worker's folder"
         test = stored.read(path)
         if not test.is_like(self._together):
@@ -203,7 +203,7 @@ class _Again:
                 time.sleep(POLL_S)
         finally:
             for child in children:
-                # Each has a group of its own, with its data loaders and the ranks that a Trainer has started.
+                # Each has its own process group, with its data loaders and the ranks that a Trainer has started.
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(child.pid, signal.SIGKILL)
                 child.wait()

@@ -8,7 +8,7 @@
 Only the script can validate a model. So a candidate gets a pass in which its weights are put back after each step of an
 optimiser; a score counts for it only if the weights are bitwise the candidate's. The script ends at its test.
 
-The worker and this process talk through the files of one folder. Rank 0 decides, and gives the other ranks its weights.
+The worker and this process communicate through files in one folder. Rank 0 decides, and broadcasts its weights.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from degan.worker.script.site import StopScript
 
 Name = Literal["alone", "personal"]
 PLAN, PROGRESS, CHOICE = "plan.json", "progress.json", "choice.json"
-# With the name of a model before them.
+# Suffixes for the name of a model.
 WEIGHTS, VALIDATION, TEST = ".safetensors", ".validation", ".test"
 
 NO_VALIDATION = "the script has no validation to choose on; call degan.score inside its loop"
@@ -78,7 +78,7 @@ class Progress(msgspec.Struct):
 
 
 def tuning_passes(passes: int) -> int:
-    """The length of the fine-tuning after a run of so many passes."""
+    """The length of the fine-tuning after a run of `passes` passes."""
     return math.ceil(passes / 10)
 
 
@@ -159,7 +159,7 @@ class RoundsWithoutPeers(Rounds):
         if done == self._trained and self._plan.name != ALONE:
             self._candidates[personal.FINE_TUNED] = self._best.result(self.evidence.tensors())
         waiting = [name for name, one in self._candidates.items() if one.validation is None and name not in self._tried]
-        # A schedule or a Trainer may not go on beyond the run's length.
+        # A schedule or a Trainer may not continue beyond the run's length.
         name = self._ranks.tell(waiting[0] if waiting and done < self._plan.passes else None)
         if name is None:
             self.index, self._is_ready, self.is_finished = self._plan.passes, False, True

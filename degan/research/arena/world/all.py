@@ -56,7 +56,7 @@ class Replica(Equal, AllExchange):
         self._inbox: dict[int, list[Part]] = defaultdict(list)
         # Our running statistics of the newest two sync points, by round.
         self._statistics: dict[int, np.ndarray] = {}
-        # Those with which this worker trains on, while the learner has the mean of all.
+        # Those with which this worker continues training, while the learner has the mean of all.
         self._own: np.ndarray | None = None
         self._is_ending = False
 
@@ -128,7 +128,7 @@ class Replica(Equal, AllExchange):
         return vector
 
     def _flush(self, values: np.ndarray) -> None:
-        """After the last step: publish and apply the rest."""
+        """After the last step: publish and apply what is outstanding."""
         for _ in range(self._rule.begin_flush()):
             self._publish(values)
         self._await(self._round)
@@ -177,7 +177,7 @@ class Replica(Equal, AllExchange):
         values[:] = self._rule.collect(through, values, messages, sharers)
 
     def _average_statistics(self) -> None:
-        """Show the mean of all workers' running statistics; without a bound of the newest ones."""
+        """Show the mean of all workers' running statistics; without a staleness bound, of the latest ones."""
         world, round = self.world, self._round
         self._statistics = dict([*self._statistics.items(), (round, world.learner.statistics())][-2:])
         world.clock.wake(self.worker.listeners)

@@ -47,7 +47,7 @@ class Gifts:
         self._means: dict[tuple[str, tuple[int, ...]], np.ndarray] = {}
 
     def add(self, giver: int, vectors: dict[str, np.ndarray]) -> None:
-        """Keep the vectors of a worker, which are changed."""
+        """Store the vectors of a worker; they are rounded in place."""
         parts = self._layout.split(vectors)
         for name in self._layout.weights:
             round_off(self._codec, parts[name])

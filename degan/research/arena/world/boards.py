@@ -48,19 +48,19 @@ class Board:
         self._states: dict[int, dict[int, Posted]] = {}
         # The workers that wait for our next state.
         self._seekers: set[int] = set()
-        # By neighbour: the state that is on its way, with the time of its arrival; the newest one that has arrived.
+        # By neighbour: the state that is in transit, with the time of its arrival; the newest one that has arrived.
         self._coming: dict[int, tuple[float, State]] = {}
         self._arrived: dict[int, State] = {}
         self._neighbours: tuple[int, ...] = ()
 
     def begin(self, round: int) -> None:
-        """Go on after a round."""
+        """Continue after a round."""
         self.posted = round
         self._coming, self._arrived = {}, {}
         self._seek(round + 1)
 
     def post(self, state: State, size_bytes: int, to: int = TO_ALL) -> None:
-        """Post a state, when the worker is done with its computing."""
+        """Post a state, once the worker has finished computing."""
         readers = self._graph.readers(self.worker.number, state.round) if to == TO_ALL else (to,)
         self._world.clock.at(self.worker.time_s, functools.partial(self._show, Posted(state, size_bytes, readers), to))
 

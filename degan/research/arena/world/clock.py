@@ -1,6 +1,6 @@
 """The simulated clock. Each task has a stack of its own, so an algorithm waits in the middle of its step.
 
-What always holds: one task runs at a time, and events of the same time happen in the order in which they were planned.
+Invariants: one task runs at a time, and events of the same time happen in the order in which they were scheduled.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Clock:
         self._tasks: list[greenlet] = []
 
     def at(self, time_s: float, event: Event) -> None:
-        """Plan a call that does not wait."""
+        """Schedule a call that does not wait."""
         heapq.heappush(self._events, (max(time_s, self.now_s), next(self._numbers), event))
 
     def start(self, task: Event) -> None:
@@ -45,7 +45,7 @@ class Clock:
         self._main.switch()
 
     def wake(self, listeners: list[Event]) -> None:
-        """Let the tasks go on that wait in this list."""
+        """Resume the tasks that wait in this list."""
         for listener in listeners:
             self.at(self.now_s, listener)
         listeners.clear()

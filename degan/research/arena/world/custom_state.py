@@ -119,7 +119,7 @@ class CustomState:
         self._shared: dict[str, tuple[Any, int]] = {}
 
     def aside(self) -> Callable[[], None]:
-        """Returns the function that binds the present values again."""
+        """Returns the function that binds the current values again."""
         bound = [(space, space.read()) for space in self._spaces]
 
         def bring_back() -> None:
@@ -129,7 +129,7 @@ class CustomState:
         return bring_back
 
     def renew(self) -> None:
-        """Bind copies in the place of the present values. Two names of one object stay names of one object."""
+        """Replace the current values by copies. Aliases stay aliases."""
         memo = dict(self._kept)
         for space in self._spaces:
             values = space.read()
@@ -152,18 +152,18 @@ class CustomState:
         return value
 
     def changed(self) -> list[str]:
-        """The names of the shared values that are no longer as `renew` has met them."""
+        """The names of the shared values that have changed since `renew`."""
         return [name for name, (value, checksum) in self._shared.items() if self._checksum(value) != checksum]
 
     def checksums(self) -> dict[str, int]:
-        """Of all values that are not shared, by name."""
+        """The checksums of all values that are not shared, by name."""
         named = ((space.prefix + name, one) for space in self._spaces for name, one in space.read().items())
         copied = ((name, one) for name, one in named if id(one) not in self._kept and not isinstance(one, CACHE))
         return {name: self._checksum(one) for name, one in copied}
 
     @contextlib.contextmanager
     def untouched(self) -> Iterator[None]:
-        """A context that works on copies, so that it leaves no trace; nor in a module that is first imported in it."""
+        """A context that works on copies, so it has no side effects, even on modules first imported in it."""
         bring_back, imported = self.aside(), set(sys.modules)
         self.renew()
         try:
@@ -223,7 +223,7 @@ def _spaces_of(modules: dict[str, ModuleType]) -> Iterator[Namespace]:
         seen[id(one)] = one
         if not isinstance(one, type | FunctionType):
             is_holder = isinstance(one, HOLDERS) or type(one).__module__ in modules
-            # A long one holds data.
+            # A long container holds data, not code.
             if is_holder and not (isinstance(one, CONTAINERS) and len(one) > MOST_SEARCHED):
                 waiting += gc.get_referents(one)
         elif one.__module__ not in modules:

@@ -1,4 +1,4 @@
-"""The course of workers that are equals: each takes its steps at its own pace, dies between two, and may return."""
+"""Workers without a leader: each takes its steps at its own pace, may die between two steps, and may return."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class Neighbour(Equal, GraphExchange):
         self._offered: dict[str, np.ndarray] = {}
         self._board.begin(step * rounds_a_step)
         if helper is not None and world.rehearsed.is_offered:
-            return  # Such a worker goes on with its own networks.
+            return  # Such a worker continues with its own networks.
         if helper is not None:
             world.hand_over(helper.worker, self.worker, self._averages.given)
         self._averages.begin(self, step * rounds_a_step, {})

@@ -1,6 +1,6 @@
-"""Simulated `OnRounds`: the cohorts, deadlines, screen and merges of a real run, one round after the other.
+"""Simulated `OnRounds`: the cohorts, deadlines, update filter and merges of a real run, one round after the other.
 
-A member that has died holds its round up for a lease. A leader's death costs a lease, and no training: its successor
+A member that has died blocks its round for a lease. A leader's death costs a lease, and no training: its successor
 has its vectors. Where all workers that may lead are dead, the run ends.
 """
 
@@ -208,7 +208,7 @@ class Rounds:
             self._swap(step, cohort)
 
     def _choose(self, step: int) -> list[int]:
-        """The cohort, out of the workers that the leader takes for live."""
+        """The cohort, out of the workers that the leader believes to be alive."""
         leader, now_s = self._leader, self._world.clock.now_s
         live = [
             worker.number

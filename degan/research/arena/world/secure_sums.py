@@ -37,7 +37,7 @@ class SecureSums:
     def take(
         self, step: int, leader: Worker, cohort: list[int], question: np.ndarray, answers: dict[int, np.ndarray]
     ) -> SecureAggregator:
-        """The sum of the answers that have come in time; their first upload has been counted."""
+        """The sum of the answers that have arrived in time; their first upload has been counted."""
         found, cards = self._world.rehearsed, {}
         asked = names.split(question, found.asked or found.given, found.asked or found.given)
         for number, answer in answers.items():

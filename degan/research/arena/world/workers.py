@@ -1,4 +1,4 @@
-"""The simulated workers: their data, their turn at the one learner, their wires, and what is measured of them."""
+"""The simulated workers: their data, their turn at the shared learner, their links, and what is measured of them."""
 
 from __future__ import annotations
 
@@ -71,9 +71,9 @@ class Worker:
         time_s: when it is done with all that it has computed so far.
         missed_s: while it is dead, when the others notice that; None while it is there.
         listeners: tasks that wait for its next message, or its death.
-        sends_until_s, receives_until_s: until when its wire is busy.
-        aside: functions that bring its state back into the learner.
-        notes: the newest figures of its steps since it was last measured.
+        sends_until_s, receives_until_s: until when its link is busy.
+        aside: functions that restore its state in the learner.
+        notes: the latest metrics of its steps since it was last measured.
         noted: the names that its algorithm has given to `note`.
     """
 
@@ -107,7 +107,7 @@ class Moment(NamedTuple):
 
     Attributes:
         work: the mean of the workers that are here; the time is that of the last one.
-        notes: the mean of each figure over the workers that have it.
+        notes: the mean of each metric over the workers that have it.
     """
 
     step: int
@@ -162,7 +162,7 @@ class World:
             for number, fate in enumerate(fates(conditions, settings.workers, settings.seed))
         ]
         self._first_state = [self.learner.put_aside(), self._custom.aside()]
-        # Only a person's code draws from the generators of numpy and Python.
+        # Only user code draws from the generators of numpy and Python.
         self._has_user_code = settings.mode.is_own or bool(user_code.facts())
         self._inside: Worker | None = None
         self._done: dict[int, list[Work]] = defaultdict(list)
@@ -222,7 +222,7 @@ class World:
         self.learner.load(vectors, counters)
         taker.time_s = self.send(giver, taker, sum(vector.nbytes for vector in vectors.values()), taker.time_s)
 
-    # --- wires and deaths ---------------------------------------------------------------------
+    # --- links and deaths ---------------------------------------------------------------------
 
     def send(self, sender: Worker, receiver: Worker, size_bytes: int, time_s: float) -> float:
         """When a message arrives. Each worker sends one message at a time, and receives one at a time."""
@@ -250,7 +250,7 @@ class World:
         self.clock.sleep_until(peer.missed_s)
         return False
 
-    # --- figures ------------------------------------------------------------------------------
+    # --- metrics ------------------------------------------------------------------------------
 
     def is_sync_point(self, step: int) -> bool:
         """Whether a real run would save or show something after a step."""
@@ -304,7 +304,7 @@ class World:
         return self._custom.changed()
 
     def remarks(self) -> list[str]:
-        """After the run: what its figures do not show, each as the rest of a sentence about the algorithm."""
+        """After the run: caveats about its results, each as the rest of a sentence about the algorithm."""
         counts = sum(self.left_out, Counter())
         found = [f"had {text.many(counts[why], 'message')} {what}" for why, what in LEFT_OUT.items() if counts[why]]
         if skipped := counts["own_not_finite"]:

@@ -1,7 +1,7 @@
 """The weights of a mixture of generators, and their evolution. Pure.
 
-A mixture draws each sample from one of its generators; the weights are the chances. A (1+1) evolution strategy changes
-all weights at random, and keeps the change if the score has become lower.
+A mixture draws each sample from one of its generators; the weights are the probabilities. A (1+1) evolution strategy
+changes all weights at random, and keeps the change if the score has become lower.
 
 Sources: Schmiedlechner et al., "Lipizzaner" (arXiv:1811.12843), section 3; Toutouh, Hemberg and O'Reilly, "Re-purposing
 heterogeneous generative ensembles with evolutionary computation", GECCO 2020 (arXiv:2003.13532), for `greedy`.
@@ -16,7 +16,7 @@ import numpy as np
 
 # The score of weights, float64 (members,) with a sum of 1; the lower the better, infinite or NaN for useless ones.
 Score = Callable[[np.ndarray], float]
-# Of a new member, when a mixture is built one by one.
+# The shares that `greedy` tries for a new member.
 SHARES = (0.05, 0.1, 0.2, 0.35, 0.5, 0.7)
 
 
@@ -71,7 +71,7 @@ def greedy(score: Score, members: int, size: int) -> np.ndarray:
 def counts(weights: Sequence[float], total: int) -> list[int]:
     """How many of `total` samples each member draws: its share rounded down, and the rest by largest remainder."""
     shares = normalised(np.asarray(weights)) * total
-    # A share may lie a rounding error below its whole number.
+    # A share may lie a rounding error below its integer value.
     found = np.floor(np.round(shares, 9)).astype(int)
     for member in np.argsort(found - shares, kind="stable")[: total - found.sum()]:
         found[member] += 1

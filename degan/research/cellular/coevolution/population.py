@@ -1,6 +1,6 @@
 """The individuals of one role, generators or discriminators: their fitness, selection and replacement. Pure.
 
-A fitness is a loss: lower is better, for both roles. A loss that is no number counts as the worst.
+A fitness is a loss: lower is better, for both roles. A NaN loss counts as the worst.
 
 Sources: Schmiedlechner et al., "Lipizzaner", NeurIPS workshop 2018 (arXiv:1811.12843), and its released code.
 """
@@ -23,7 +23,7 @@ Population = dict[str, list["Individual"]]
 # The numbers that travel with an individual, as float32: its learning rate, the generation of its last training, the
 # cell and the generation of its parent, and the steps of its optimiser.
 DETAIL_VALUES = 5
-# Whole numbers up to here are exact in float32.
+# Integers up to this are exact in float32.
 EXACT = 2**24
 
 
@@ -58,14 +58,14 @@ class Individual:
 
     @classmethod
     def read(cls, role: str, cell: int, vectors: dict[str, np.ndarray], details: np.ndarray) -> Individual:
-        """An individual of another cell, from its vectors and the numbers about it."""
+        """An individual of another cell, from its vectors and its details."""
         generation, parent_cell, parent_generation, steps = map(int, details[1:])
         parent = Origin(parent_cell, parent_generation)
         return cls(vectors, float(details[0]), Origin(cell, generation), parent, {role: steps})
 
 
 def check_details(details: np.ndarray, most_rate: float) -> None:
-    """Refuse numbers that no individual has. Raises ValueError, OverflowError."""
+    """Refuse invalid details. Raises ValueError, OverflowError."""
     for rate, *numbers in details.reshape(-1, DETAIL_VALUES).tolist():
         if not 0 <= rate <= most_rate or not all(0 <= number < EXACT and number == int(number) for number in numbers):
             raise ValueError(f"{rate}, {numbers} are not about an individual")
@@ -86,7 +86,7 @@ def fitness(losses: np.ndarray, rule: Rule) -> np.ndarray:
 def tournament(fitness: np.ndarray, size: int, random: np.random.Generator) -> int:
     """The index of the fittest of `size` random individuals; of equals, the first one.
 
-    Individuals with an infinite fitness take part only if all have one, so that no neighbour can hand in weights that
+    Individuals with an infinite fitness take part only if all have one, so that no neighbour can submit weights that
     ruin a generation. With fewer individuals than `size` all of them take part.
     """
     fit = np.flatnonzero(np.isfinite(fitness))
@@ -119,7 +119,7 @@ def replace(
 
 
 def mutated_rate(rate: float, first: float, probability: float, alpha: float, random: np.random.Generator) -> float:
-    """A learning rate after a mutation: rate + alpha N(-first / 10, first), at least 0; unchanged by chance.
+    """A learning rate after a mutation: rate + alpha N(-first / 10, first), at least 0; or the unchanged rate.
 
     Args:
         first: the rate of the settings.

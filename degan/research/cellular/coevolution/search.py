@@ -1,7 +1,7 @@
-"""Training without gradients: changes at random that lower a loss, and a gradient estimated from losses. Pure.
+"""Training without gradients: random mutations that lower a loss, and a gradient estimated from losses. Pure.
 
 Source: Salimans et al., "Evolution Strategies as a Scalable Alternative to Reinforcement Learning", 2017
-(arXiv:1703.03864), with pairs of opposite directions.
+(arXiv:1703.03864), with antithetic pairs.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ def mutated(
 def estimated(
     weights: np.ndarray, loss_at: Loss, sigma: float, pairs: int, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
-    """The gradient of the loss as its differences along random directions, and the loss.
+    """The gradient of the loss by finite differences along random directions, and the loss.
 
     Args:
-        sigma: how far to look in each direction.
+        sigma: the step size in each direction.
         pairs: of opposite directions.
     """
     gradient = np.zeros_like(weights)

@@ -5,7 +5,7 @@ beside it as state dicts of torch:
 
     generator-127.0.0.1-5000.pkl: 0.25
 
-What always holds: weights alone are read, and a file that asks for anything else is refused; nothing is written before
+Invariants: only weights are read, and a file that needs more than `weights_only` is refused; nothing is written before
 all generators are read.
 
 Its `four_layer_perceptron` for MNIST is exactly the model `mlp`: the same layers in the same order, with the same
@@ -65,7 +65,7 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)
-    # The list of the mixture comes last, so a folder that has one is whole.
+    # The list of the mixture comes last, so a folder that has one is complete.
     (out / SETTINGS).write_text(degan.settings.dump(settings), encoding="utf-8")
     mixture.write(out, members, SAMPLE_SHAPE)
     return weights

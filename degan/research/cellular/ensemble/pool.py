@@ -113,7 +113,7 @@ class Pool:
             if weight
         ]
         folder.mkdir(parents=True, exist_ok=True)
-        # The list of the mixture comes last, so a folder that has one is whole.
+        # The list of the mixture comes last, so a folder that has one is complete.
         shutil.copy(self._run / SETTINGS, folder / SETTINGS)
         # It names the classes and identifies the data; runs of early versions have none.
         for record in sorted(self._run.glob(f"w[0-9]*/{DATA}"))[:1]:
