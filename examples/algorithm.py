@@ -12,7 +12,7 @@ from degan.algorithms import Fraction, OnAll, OnGraph, OnRounds
 
 
 class DPSGD(OnGraph):
-    """Each worker trains, and goes on with the mean of its own model and its neighbours' models."""
+    """Each worker trains, and continues with the mean of its own model and its neighbours' models."""
 
     def step(self):
         self.train()

@@ -13,8 +13,8 @@ def network():
 
 
 digits = load_digits()
-pictures, labels = torch.tensor(digits.images[:, None] / 8 - 1).float(), torch.tensor(digits.target)
-data = TensorDataset(pictures[:1500], labels[:1500]), TensorDataset(pictures[1500:], labels[1500:])  # training, test
+images, labels = torch.tensor(digits.images[:, None] / 8 - 1).float(), torch.tensor(digits.target)
+data = TensorDataset(images[:1500], labels[:1500]), TensorDataset(images[1500:], labels[1500:])  # training, test
 
 if __name__ == "__main__":
     settings = {
@@ -25,5 +25,5 @@ if __name__ == "__main__":
         "run": {"steps": 100, "evaluate_every": 25},
     }
     run = degan.train(settings, classifier=network, data=data)
-    right = run.network()(pictures[1500:]).argmax(dim=1) == labels[1500:]
-    print(f"{right.float().mean():.1%} of the pictures that nobody trained on; see {run.folder}/report.html")
+    right = run.network()(images[1500:]).argmax(dim=1) == labels[1500:]
+    print(f"{right.float().mean():.1%} of the test images are classified correctly; see {run.folder}/report.html")

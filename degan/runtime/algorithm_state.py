@@ -34,7 +34,7 @@ KINDS: dict[str, type] = {
 STORED = tuple(map(np.dtype, ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")))
 
 
-class Form(msgspec.Struct, omit_defaults=True):
+class AttributeForm(msgspec.Struct, omit_defaults=True):
     """How to rebuild an attribute from its stored values.
 
     Attributes:
@@ -53,7 +53,7 @@ class Form(msgspec.Struct, omit_defaults=True):
     same_as: str = ""
 
 
-class State:
+class AlgorithmState:
     """The state of one algorithm object.
 
     Args:
@@ -87,7 +87,7 @@ class State:
     def saved(self) -> dict[str, np.ndarray]:
         """Copies for a checkpoint; empty without any state. Raises UsageError: an attribute is of another type."""
         public = self._public()
-        forms = {name: Form("deleted") for name in sorted(self._first_names - public.keys())}
+        forms = {name: AttributeForm("deleted") for name in sorted(self._first_names - public.keys())}
         arrays: dict[str, np.ndarray] = {}
         for name, value in public.items():
             form, arrays[PREFIX + name] = self._stored(name, value)
@@ -99,17 +99,17 @@ class State:
             forms[name] = form
         return arrays | encoded(forms) if forms else {}
 
-    def _stored(self, name: str, value: Any) -> tuple[Form, np.ndarray]:
+    def _stored(self, name: str, value: Any) -> tuple[AttributeForm, np.ndarray]:
         kind = next((kind for kind, base in KINDS.items() if isinstance(value, base)), "")
         subclass = "" if kind == "scalar" or type(value) is KINDS.get(kind) else type(value).__name__
         if kind == "int" and value.bit_length() > 63:
-            return Form("long", subclass=subclass), np.frombuffer(hex(value).encode(), np.uint8).copy()
+            return AttributeForm("long", subclass=subclass), np.frombuffer(hex(value).encode(), np.uint8).copy()
         if not kind or (array := np.asarray(value)).dtype.kind not in "biufc":
             raise UsageError(
                 f"{self._name}.{name} is a {type(value).__name__}, and a checkpoint keeps arrays and numbers; "
                 f"make it one of these, or call it _{name} if a resumed run may reinitialise it"
             )
-        form = Form(kind, array.dtype.str, array.shape, "F" if np.isfortran(array) else "C", subclass)
+        form = AttributeForm(kind, array.dtype.str, array.shape, "F" if np.isfortran(array) else "C", subclass)
         values = np.array(array, order="C", ndmin=1)
         return form, values if values.dtype in STORED else values.reshape(-1).view(np.uint8)
 
@@ -117,7 +117,7 @@ class State:
         """The inverse of `saved`, after `start` and `note_start`; `saved` may have other arrays too."""
         if FORMS not in saved:
             return self._restore_without_forms(saved)
-        for name, form in msgspec.json.decode(saved[FORMS].tobytes(), type=dict[str, Form]).items():
+        for name, form in msgspec.json.decode(saved[FORMS].tobytes(), type=dict[str, AttributeForm]).items():
             if form.kind == "deleted":
                 self._attributes.pop(name, None)
             elif form.same_as:
@@ -142,12 +142,12 @@ class State:
                     self._attributes[name] = array.item()
 
 
-def encoded(forms: Mapping[str, Form]) -> dict[str, np.ndarray]:
+def encoded(forms: Mapping[str, AttributeForm]) -> dict[str, np.ndarray]:
     """The forms as an entry of a checkpoint."""
     return {FORMS: np.frombuffer(msgspec.json.encode(forms), np.uint8).copy()}
 
 
-def _value(form: Form, stored: np.ndarray) -> Any:
+def _value(form: AttributeForm, stored: np.ndarray) -> Any:
     if form.kind == "long":
         return int(stored.tobytes(), 16)
     array = np.array(stored.reshape(-1).view(form.dtype).reshape(form.shape), order=form.order)
@@ -156,7 +156,7 @@ def _value(form: Form, stored: np.ndarray) -> Any:
     return array[()] if form.kind == "scalar" else array.item()
 
 
-def _in_place_of(first: Any, value: Any, form: Form) -> Any:
+def _in_place_of(first: Any, value: Any, form: AttributeForm) -> Any:
     """The restored value, written into the array from `start` or cast to its subclass where possible."""
     is_fillable = form.is_first and isinstance(first, np.ndarray) and first.flags.writeable
     if is_fillable and (first.shape, first.dtype) == (value.shape, value.dtype):

@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -26,7 +26,7 @@ from degan.algorithms import Algorithm, AllExchange, GraphExchange, OnEnd, OnRou
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.research.cellular.population_trainer import Bench
-from degan.runtime.algorithm_state import FORMS, State, encoded
+from degan.runtime.algorithm_state import FORMS, AlgorithmState, encoded
 from degan.runtime.gan import Gan
 from degan.runtime.training import Training
 from degan.settings.graph import kind_of
@@ -36,16 +36,13 @@ from degan.utils.integer_vectors import packed, unpacked
 from degan.utils.seeds import spawn_seed
 from peers.errors import PeersError
 
+if TYPE_CHECKING:
+    from degan.runtime.on_rounds.selection import Choices
+
 # How often an algorithm may call an exchange again after the step has been interrupted.
 MOST_REFUSED = 1000
 
 Contract = TypeVar("Contract", bound=Algorithm)
-
-
-class Sampler(Protocol):
-    """Draws the cohort that the settings ask for; `degan.runtime.on_rounds.selection.Choices`."""
-
-    def sample(self, live: list[int], step: int) -> list[int]: ...
 
 
 class InterruptedStep(BaseException):
@@ -92,7 +89,7 @@ class Driver:
     ):
         self.training, self._name = training, settings.mode.algorithm
         self.seed = spawn_seed(settings.seed, "algorithm", worker)
-        self._sampler: Sampler | None = None
+        self._sampler: Choices | None = None
         self._settings = settings
         self._failure: Exception | None = None
         self._refused = 0
@@ -113,7 +110,7 @@ class Driver:
         if isinstance(self.algorithm, OnRounds):
             self.algorithm.cohort = []
         self.begin(0, None)
-        self._state = State(self.algorithm, self._name)
+        self._state = AlgorithmState(self.algorithm, self._name)
         self._start_loads = False
         with self._calling():
             kind.__init__(self.algorithm)
@@ -172,7 +169,7 @@ class Driver:
         self.training.variances.warn()
         return self.training.losses
 
-    def choose(self, live: list[int], sampler: Sampler | None = None) -> list[int]:
+    def choose(self, live: list[int], sampler: Choices | None = None) -> list[int]:
         """Call `OnRounds.choose`, whose default draws from the sampler; without one it takes all."""
         self._sampler = sampler
         with self._calling():
@@ -279,7 +276,7 @@ class Driver:
         return self._state.saved() or (encoded({}) if self._start_loads else {})
 
 
-class Place(NamedTuple):
+class SourceLine(NamedTuple):
     """A line of user code."""
 
     file: str
@@ -287,12 +284,12 @@ class Place(NamedTuple):
     text: str | None
 
 
-def place_of(frames: traceback.StackSummary) -> Place | None:
+def place_of(frames: traceback.StackSummary) -> SourceLine | None:
     """The innermost line of user code, or None."""
     own_frames = [frame for frame in frames if is_authors(frame.filename)]
     if not own_frames:
         return None
-    return Place(Path(own_frames[-1].filename).name, own_frames[-1].lineno, own_frames[-1].line)
+    return SourceLine(Path(own_frames[-1].filename).name, own_frames[-1].lineno, own_frames[-1].line)
 
 
 def is_authors(file: str) -> bool:

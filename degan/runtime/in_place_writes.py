@@ -27,7 +27,7 @@ BLOCK_VALUES = 1 << 16
 Result = TypeVar("Result")
 
 
-class Place(NamedTuple):
+class ReadLocation(NamedTuple):
     """Where a call of a function has read a vector. It holds no frame, which would keep the call's variables alive."""
 
     frame_id: int
@@ -43,7 +43,7 @@ class Place(NamedTuple):
         return frame is not None and frame.f_lasti >= self.offset and (frame.f_lineno or 0) <= self.line
 
 
-class Vector(NamedTuple):
+class NetworkVector(NamedTuple):
     """A vector of the networks: `pieces` gives its values in order, perhaps without a copy, and `load` sets them."""
 
     pieces: Callable[[], list[np.ndarray]]
@@ -51,7 +51,7 @@ class Vector(NamedTuple):
 
 
 @dataclass
-class Copy:
+class WatchedCopy:
     """A copy that the algorithm holds.
 
     Attributes:
@@ -60,7 +60,7 @@ class Copy:
         original: the values when it was read; None while the networks still have them.
     """
 
-    vector: Vector
+    vector: NetworkVector
     values: np.ndarray
     given: weakref.ref[np.ndarray]
     original: np.ndarray | None
@@ -79,7 +79,7 @@ class Writes:
     def __init__(self, log: Callable[[str], None]):
         self.sees_changes = True
         self._log = log
-        self._copies: dict[Place, Copy] = {}
+        self._copies: dict[ReadLocation, WatchedCopy] = {}
         self._logged: set[tuple[CodeType, int]] = set()
         self._spare: np.ndarray | None = None
 
@@ -88,14 +88,14 @@ class Writes:
         spare, self._spare = self._spare, None
         return spare if spare is not None and spare.size == size else None
 
-    def watched(self, values: np.ndarray, vector: Vector, reader: FrameType) -> np.ndarray:
+    def watched(self, values: np.ndarray, vector: NetworkVector, reader: FrameType) -> np.ndarray:
         """A new copy of a vector, as the array for the statement that runs in `reader`."""
-        place = Place(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
+        place = ReadLocation(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
         # A slice of this array keeps it alive, where that of a plain view would keep only `values` alive.
         given = np.asarray(values.data)
         # In a loop this replaces the copy of the previous iteration, which has outlived its statement.
         watch = weakref.ref(given, lambda _: self._dropped(place))
-        self._copies[place] = Copy(vector, values, watch, None if self.sees_changes else values.copy())
+        self._copies[place] = WatchedCopy(vector, values, watch, None if self.sees_changes else values.copy())
         return given
 
     def before_change(self, *arguments: object) -> None:
@@ -120,7 +120,7 @@ class Writes:
         """Note that the algorithm's method has returned."""
         self._copies.clear()
 
-    def _dropped(self, place: Place) -> None:
+    def _dropped(self, place: ReadLocation) -> None:
         copy = self._copies.pop(place, None)
         if copy is None or not place.is_running():
             return

@@ -85,7 +85,7 @@ def batches_a_step(settings: Experiment, learner: Learner) -> float:
     return (long.drawn - short.drawn) / STEPS
 
 
-class Nobody(AllExchange, GraphExchange):
+class NoPeers(AllExchange, GraphExchange):
     """The other workers in a rehearsal: each exchange is noted, and returns the worker's own vectors."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class Nobody(AllExchange, GraphExchange):
 
 
 def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: int) -> Rehearsal:
-    mode, nobody = settings.mode, Nobody()
+    mode, nobody = settings.mode, NoPeers()
     vectors = names.of_model(learner.sizes, mode.optimiser_state == "average") if isinstance(mode, InRounds) else None
     training = Training(settings, stand_in, lambda line: None, vectors)
     # A round with `local_time_s` would take its full time here.

@@ -20,7 +20,7 @@ import torch
 
 from degan.algorithms import Correct, Layer
 from degan.data.base import Batch
-from degan.runtime.in_place_writes import Vector, Writes
+from degan.runtime.in_place_writes import NetworkVector, Writes
 from degan.runtime.variances import Variances
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional
@@ -126,7 +126,7 @@ class Training:
     def model(self, reader: FrameType | None = None) -> np.ndarray:
         """As `Algorithm.model`, float32 (values,); `reader` is the frame of user code, which may write into it."""
         if reader is not None:
-            return self.writes.watched(self.model(), Vector(self._pieces, self.load_model), reader)
+            return self.writes.watched(self.model(), NetworkVector(self._pieces, self.load_model), reader)
         if self.vectors is not None:
             size = names.size_of(self.learner.sizes, self.vectors)
             return np.concatenate([new(0), *self._pieces()], out=self.allocate(size))
@@ -210,7 +210,9 @@ class Training:
     def network(self, name: str, reader: FrameType | None = None) -> np.ndarray:
         """As `Algorithm.network`; `reader` as for `model`. Raises ValueError: there is no such network."""
         if reader is not None:
-            vector = Vector(lambda: list(map(self.learner.view, self._of(name))), functools.partial(self.load, name))
+            vector = NetworkVector(
+                lambda: list(map(self.learner.view, self._of(name))), functools.partial(self.load, name)
+            )
             return self.writes.watched(self.network(name), vector, reader)
         return names.joined(self.learner.state(self._of(name))[0])
 

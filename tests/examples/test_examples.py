@@ -61,7 +61,7 @@ def test_own_networks_and_data_in_a_script(tmp_path):
 @pytest.mark.slow
 def test_a_federated_classifier_in_a_script(tmp_path):
     said = ran("federated_classifier.py", cwd=tmp_path).splitlines()[-1]
-    assert float(said.partition("%")[0]) > 85 and "pictures that nobody trained on" in said
+    assert float(said.partition("%")[0]) > 85 and "test images" in said
     assert lines("federated_classifier.py") < 40
 
 

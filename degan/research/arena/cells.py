@@ -49,7 +49,7 @@ class Point(msgspec.Struct, frozen=True):
         return math.nan if value is None else value
 
 
-class Result(msgspec.Struct, frozen=True):
+class CellResult(msgspec.Struct, frozen=True):
     """A finished cell.
 
     Attributes:
@@ -68,7 +68,7 @@ class Result(msgspec.Struct, frozen=True):
     reads: dict[str, str] = {}
 
 
-class Cell(NamedTuple):
+class ArenaCell(NamedTuple):
     """One run.
 
     Attributes:
@@ -92,14 +92,14 @@ class Cell(NamedTuple):
         depends_on = repr((msgspec.to_builtins(self.settings), self.conditions, self.budget, self.points, self.sources))
         return folder / f"{self.settings.mode.algorithm}-{hashlib.sha256(depends_on.encode()).hexdigest()[:16]}.json"
 
-    def read(self, folder: Path) -> Result | None:
+    def read(self, folder: Path) -> CellResult | None:
         """The result; None where it is missing or damaged."""
         try:
-            return msgspec.json.decode(self.path(folder).read_bytes(), type=Result)
+            return msgspec.json.decode(self.path(folder).read_bytes(), type=CellResult)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
 
-    def write(self, folder: Path, result: Result) -> None:
+    def write(self, folder: Path, result: CellResult) -> None:
         """Store the result, with the settings for a reader."""
         record = {"settings": degan.settings.agreed(self.settings), **msgspec.to_builtins(result)}
         write_whole(self.path(folder), msgspec.json.encode(record))

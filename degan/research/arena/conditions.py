@@ -42,7 +42,7 @@ class Range(NamedTuple):
         return f"{self.low:g}" if self.low == self.high else f"{self.low:g} to {self.high:g}"
 
 
-class Machine(NamedTuple):
+class SimulatedMachine(NamedTuple):
     """A worker's machine at one time.
 
     Attributes:
@@ -70,7 +70,7 @@ class Conditions(NamedTuple):
     """The conditions that the user has asked for.
 
     Attributes:
-        speed, bandwidth, delay: see `Machine`.
+        speed, bandwidth, delay: see `SimulatedMachine`.
         deaths: the share of the workers that die.
         away: the share of the run after which a dead worker returns; 1 for never.
         trace: changes in the order of their times.
@@ -88,10 +88,10 @@ class Conditions(NamedTuple):
         return min(workers - 1, max(1, round(self.deaths * workers))) if self.deaths else 0
 
 
-class Fate:
+class MachineTimeline:
     """The machine of one worker over a whole run."""
 
-    def __init__(self, machine: Machine):
+    def __init__(self, machine: SimulatedMachine):
         self._times_s, self._machines = [0.0], [machine]
         # The shares of the run between which the worker is dead.
         self.dead = math.inf, math.inf
@@ -101,7 +101,7 @@ class Fate:
         self._times_s.append(change.time_s)
         self._machines.append(self._machines[-1]._replace(**change.values))
 
-    def at(self, time_s: float) -> Machine:
+    def at(self, time_s: float) -> SimulatedMachine:
         """The machine at a time."""
         return self._machines[bisect.bisect_right(self._times_s, time_s) - 1]
 
@@ -115,11 +115,13 @@ class Fate:
         return math.isfinite(self.dead[0]) or not all(machine.up for machine in self._machines)
 
 
-def fates(conditions: Conditions, workers: int, seed: int) -> list[Fate]:
+def fates(conditions: Conditions, workers: int, seed: int) -> list[MachineTimeline]:
     """The fate of each worker."""
     random = np.random.default_rng(spawn_seed(seed, "arena"))
     drawn = [
-        Fate(Machine(conditions.speed.at(speed), conditions.bandwidth.at(bandwidth), conditions.delay.at(delay)))
+        MachineTimeline(
+            SimulatedMachine(conditions.speed.at(speed), conditions.bandwidth.at(bandwidth), conditions.delay.at(delay))
+        )
         for speed, bandwidth, delay in random.random((workers, 3)).tolist()
     ]
     for worker in random.permutation(workers)[: conditions.dying(workers)]:
@@ -143,7 +145,7 @@ def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
     content = text_files.read(path, str(path))
     rows = [(line, cells) for line, cells in text_files.rows(content, str(path)) if cells]
     titles = [title.lower() for title in rows[0][1]] if rows else []
-    optional = ("time", *Machine._fields)
+    optional = ("time", *SimulatedMachine._fields)
     if "worker" not in titles or not set(titles) <= {"worker", *optional} or len(set(titles)) < len(titles):
         raise UsageError(f"{path}: the first line must name the columns: worker, and any of {', '.join(optional)}")
     marks = {mark for _, cells in rows[1:] for cell in cells if (mark := _decimal_mark(cell))}

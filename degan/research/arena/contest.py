@@ -23,7 +23,7 @@ from degan.errors import UsageError
 from degan.metrics import classifier, held_out
 from degan.research.arena import processes, provenance, variants
 from degan.research.arena.budget import Work
-from degan.research.arena.cells import Cell, Result
+from degan.research.arena.cells import ArenaCell, CellResult
 from degan.research.arena.conditions import Conditions
 from degan.research.arena.entries import Entry
 from degan.research.arena.processes import Job
@@ -113,7 +113,7 @@ class Contest:
             self._simulator = Simulator(settings, self._source, valid)
         weights = provenance.of_weights(self._simulator.learner.modules.values())
 
-        self._built: dict[tuple[int, Choice], Cell] = {}
+        self._built: dict[tuple[int, Choice], ArenaCell] = {}
         self._spaces = [self._search_space(number) for number in range(len(entries))]
         self._files = {code: provenance.with_imports(files) for code, files in self._files.items()}
         self._sources = {
@@ -173,7 +173,7 @@ class Contest:
                 space[key] = list(values)
         return space
 
-    def _template(self, number: int, choice: Choice) -> Cell:
+    def _template(self, number: int, choice: Choice) -> ArenaCell:
         """The cell of an entry with a choice, without its seed and its sources. Raises UsageError."""
         if (number, choice) in self._built:
             return self._built[number, choice]
@@ -189,7 +189,7 @@ class Contest:
         # The edges of a graph may be in a file.
         edges = graph_of(settings).digest if hasattr(mode, "graph") else ""
         rate = choice.factor * self._simulator.learner.rate
-        cell = Cell(entry.label, settings, entry.code, self._conditions, self._budget, self._points, edges, rate)
+        cell = ArenaCell(entry.label, settings, entry.code, self._conditions, self._budget, self._points, edges, rate)
         self._built[number, choice] = cell
         return cell
 
@@ -200,7 +200,7 @@ class Contest:
             return False
         return True
 
-    def _cell_of(self, job: Job) -> Cell:
+    def _cell_of(self, job: Job) -> ArenaCell:
         cell = self._template(job.entry, Choice(job.factor, job.changes))
         return cell._replace(
             settings=msgspec.structs.replace(cell.settings, seed=job.seed),
@@ -261,7 +261,7 @@ class Contest:
                 if self._is_valid(number, choice) and self._template(number, choice).settings != ours:
                     yield number, challenger.cell.label, choice
 
-    def _batches_an_exchange(self, cell: Cell) -> int:
+    def _batches_an_exchange(self, cell: ArenaCell) -> int:
         """The local steps that an algorithm really takes; it may have a loop of its own instead of `train`."""
         self._use(cell.code)
         learner = self._simulator.learner
@@ -292,7 +292,7 @@ class Contest:
         self._use(cell.code)
         cell.write(folder, self._simulator.run(cell, self._files[cell.code]))
 
-    def _fill(self, folder: Path, jobs: list[Job], stage: str, at_once: int, log: Log) -> list[Result]:
+    def _fill(self, folder: Path, jobs: list[Job], stage: str, at_once: int, log: Log) -> list[CellResult]:
         """The results of some jobs, which have no paths yet."""
         jobs = [job._replace(path=str(self._cell_of(job).path(folder))) for job in jobs]
         distinct = list({job.path: job for job in jobs}.values())

@@ -31,7 +31,7 @@ from degan.metrics.metric import Metric, on_validation, score
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.research.arena.cells import AVERAGED, MEAN, OWN, VALIDATION, WORST, Values
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.storage.runs.metrics import is_lower_better
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE
@@ -90,7 +90,7 @@ class Scorer:
         # Equal models, as after a round, are measured once.
         self._known: dict[tuple[int, bytes], Scores] = {}
 
-    def _parts_of(self, worker: Worker) -> Parts | None:
+    def _parts_of(self, worker: SimulatedWorker) -> Parts | None:
         """The held-out cases that match a worker's data; None without such test cases."""
         if not isinstance(self._evaluator, TaskEvaluator):
             return None
@@ -102,7 +102,7 @@ class Scorer:
         test, valid = own(self._evaluator.test), self._evaluator.valid
         return (test, None if valid is None else own(valid)) if len(test) else None
 
-    def look(self, worker: Worker, step: int) -> None:
+    def look(self, worker: SimulatedWorker, step: int) -> None:
         """Measure a worker, whose networks are in the world's learner."""
         learner = self._world.learner
         tensors = _tensors(learner)

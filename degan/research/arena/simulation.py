@@ -22,7 +22,7 @@ from degan.errors import DivergedError, UsageError
 from degan.metrics.evaluators import evaluator_of
 from degan.metrics.metric import deciding
 from degan.research.arena import provenance, variants, world
-from degan.research.arena.cells import VALIDATION, Cell, Point, Result
+from degan.research.arena.cells import VALIDATION, ArenaCell, CellResult, Point
 from degan.research.arena.scores import Scorer, metrics_of
 from degan.research.arena.world.custom_state import CustomState, import_again, modules_of
 from degan.research.arena.world.workers import OverBudget, World, printable
@@ -68,7 +68,7 @@ class Simulator:
         assert metric is not None, "each kind of learner has such a metric"
         return metric.name
 
-    def run(self, cell: Cell, files: Collection[Path]) -> Result:
+    def run(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
         """The result of a cell, whose code is in use and has these files. Raises UsageError."""
         if not files:
             return self._within_budget(cell, files)
@@ -96,7 +96,7 @@ class Simulator:
         digests = {provenance.as_text(file): "" if file in written else digest for file, digest in reads.items()}
         return msgspec.structs.replace(result, remarks=remarks, shared=result.shared + shared, reads=digests)
 
-    def _within_budget(self, cell: Cell, files: Collection[Path]) -> Result:
+    def _within_budget(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
         steps, metric, has_costly_end = cell.settings.run.steps, self.metric, False
         for _ in range(MOST_ATTEMPTS):
             # The workers of the previous run have reference cycles.
@@ -114,9 +114,9 @@ class Simulator:
                     break
             else:
                 return result
-        return Result(metric, [], "no result within the budget")
+        return CellResult(metric, [], "no result within the budget")
 
-    def _play(self, cell: Cell, steps: int, files: Collection[Path]) -> Result:
+    def _play(self, cell: ArenaCell, steps: int, files: Collection[Path]) -> CellResult:
         settings = variants.with_steps(cell.settings, steps)
         periods = {"evaluate_every": math.ceil(steps / cell.points), "snapshot_every": 0, "checkpoint_every": 0}
         settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, **periods))
@@ -149,4 +149,4 @@ class Simulator:
         ]
         if not failure and (not points or points[-1].step < steps):
             failure = "lost all of its leaders or workers"
-        return Result(self.metric, points, failure, simulated.remarks(), simulated.shared())
+        return CellResult(self.metric, points, failure, simulated.remarks(), simulated.shared())

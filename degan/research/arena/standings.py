@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from degan.reports import text
 from degan.research.arena.budget import AXES, Work
-from degan.research.arena.cells import MEASURES, Cell, Result
+from degan.research.arena.cells import MEASURES, ArenaCell, CellResult
 from degan.storage.runs.metrics import is_lower_better, kind_of
 
 # The default target is this fraction short of the median algorithm's final value.
@@ -21,14 +21,14 @@ def sign(metric: str) -> int:
     return 1 if is_lower_better(metric) else -1
 
 
-def final(result: Result, measure: str) -> float:
+def final(result: CellResult, measure: str) -> float:
     """The cost of a run's last value by one of `MEASURES`."""
     if result.failure or not math.isfinite(value := result.points[-1].score(measure, result.metric)):
         return math.inf
     return sign(result.metric) * value
 
 
-def tuned(result: Result, measure: str) -> float:
+def tuned(result: CellResult, measure: str) -> float:
     """The cost of a trial: on the validation part, and as `final` where the data has none."""
     if result.failure or measure not in result.points[-1].valid:
         return final(result, measure)
@@ -56,8 +56,8 @@ class Standing(NamedTuple):
         control_of: the label of the user's algorithm whose settings this baseline has; "" for an entry.
     """
 
-    cell: Cell
-    results: list[Result]
+    cell: ArenaCell
+    results: list[CellResult]
     is_at_edge: bool = False
     shown: tuple[str, ...] = ()
     trials: int = 0
@@ -99,7 +99,7 @@ class Standings:
             return [final(result, by) for result in row.results]
         return [self.arrival(result, by)[1] for result in row.results]
 
-    def arrival(self, result: Result, axis: str) -> tuple[float, float]:
+    def arrival(self, result: CellResult, axis: str) -> tuple[float, float]:
         """Bounds on the work to the target: one step after the previous point, and the first point that reaches it."""
         step, before = 0, 0.0
         for point in result.points:

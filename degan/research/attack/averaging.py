@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from degan.research.attack.evidence import Evidence, Seen
+from degan.research.attack.evidence import Evidence, ObservedVector
 from degan.research.attack.measures import membership
 from degan.storage.runs.attacks import Finding
 
@@ -21,7 +21,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
     """The AUC by the number of steps that are averaged; the neighbour is drawn for each sender."""
     random, rounds = evidence.random("averaging"), evidence.rounds[::-1]
     recipients: dict[int, int] = {}
-    sums: dict[int, Seen] = {}
+    sums: dict[int, ObservedVector] = {}
     counts: dict[int, int] = {}
     for place, round in enumerate(rounds, 1):
         for sender, vectors in evidence.seen(round).items():
@@ -37,7 +37,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
             yield from membership(trials, "averaging", case, step, evidence.random("averaging", place))
 
 
-def total(one: Seen | None, other: Seen) -> Seen:
+def total(one: ObservedVector | None, other: ObservedVector) -> ObservedVector:
     """The sum of two vectors."""
     if one is None:
         return other
@@ -45,7 +45,7 @@ def total(one: Seen | None, other: Seen) -> Seen:
     return one._replace(weights=one.weights + other.weights, statistics=statistics)
 
 
-def scaled(one: Seen, factor: float) -> Seen:
+def scaled(one: ObservedVector, factor: float) -> ObservedVector:
     """A vector times a number."""
     statistics = None if one.statistics is None else one.statistics * np.float32(factor)
     return one._replace(weights=one.weights * np.float32(factor), statistics=statistics)

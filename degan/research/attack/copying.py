@@ -16,7 +16,7 @@ import torch
 
 from degan.models.evaluating import evaluating
 from degan.models.input_forms import latent_of
-from degan.research.attack.evidence import Evidence, Seen
+from degan.research.attack.evidence import Evidence, ObservedVector
 from degan.research.attack.measures import DRAWS, membership
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.attacks import Finding
@@ -62,7 +62,7 @@ def share_nearer(members: torch.Tensor, held_out: torch.Tensor) -> float:
 
 
 @torch.no_grad()
-def generated(evidence: Evidence, seen: Seen) -> torch.Tensor:
+def generated(evidence: Evidence, seen: ObservedVector) -> torch.Tensor:
     """Samples of a vector's generator, float32 (COUNT, values of a sample)."""
     learner = evidence.loaded(seen)
     random = torch.Generator().manual_seed(spawn_seed(evidence.seed, "copying"))

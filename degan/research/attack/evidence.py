@@ -46,7 +46,7 @@ UNFIT = {
 }
 
 
-class Seen(NamedTuple):
+class ObservedVector(NamedTuple):
     """A vector that a worker sent: its weights and running statistics, and the neighbours that received this one."""
 
     weights: np.ndarray
@@ -54,7 +54,7 @@ class Seen(NamedTuple):
     recipients: tuple[int, ...]
 
 
-class Some(NamedTuple):
+class SampleSubset(NamedTuple):
     """Some samples of a part of the data: int64 (k,) indices."""
 
     part: Source
@@ -125,13 +125,13 @@ class Evidence:
         last = [round for round in sorted(self._files) if self.step_of(round) == self.step_of(max(self._files))]
         return {"": last[0]} if len(last) == 1 else {"first round": last[0], "last round": last[-1]}
 
-    def seen(self, round: int) -> dict[int, list[Seen]]:
+    def seen(self, round: int) -> dict[int, list[ObservedVector]]:
         """The different vectors of a round by their senders.
 
         Raises:
             UsageError: a file is damaged, or has vectors of another size.
         """
-        found: dict[int, dict[bytes, Seen]] = {}
+        found: dict[int, dict[bytes, ObservedVector]] = {}
         for recording in self._files[round]:
             for sender, (weights, statistics) in recording.read().items():
                 if weights.size != self._learner.size:
@@ -141,13 +141,13 @@ class Evidence:
                     )
                 of_sender = found.setdefault(sender, {})
                 digest = hashlib.blake2b(weights.tobytes()).digest()
-                one = of_sender.get(digest, Seen(weights, statistics, ()))
+                one = of_sender.get(digest, ObservedVector(weights, statistics, ()))
                 of_sender[digest] = one._replace(recipients=(*one.recipients, recording.recipient))
         return {sender: list(some.values()) for sender, some in sorted(found.items())}
 
     # --- samples ------------------------------------------------------------------------------
 
-    def samples(self, worker: int) -> tuple[Some, Some]:
+    def samples(self, worker: int) -> tuple[SampleSubset, SampleSubset]:
         """Members of a worker and as many held-out samples, kind by kind; the same for each attack.
 
         Raises:
@@ -165,7 +165,7 @@ class Evidence:
             raise UsageError(
                 f"no held-out sample matches one of worker {worker}: the test set is too small to attack it"
             )
-        return Some(self.train, np.concatenate(members)), Some(self.test, np.concatenate(held_out))
+        return SampleSubset(self.train, np.concatenate(members)), SampleSubset(self.test, np.concatenate(held_out))
 
     def trial(self, sender: int, scores: np.ndarray) -> Trial:
         """The trial of a worker, with the scores (vectors, k) of its `samples`."""
@@ -178,7 +178,7 @@ class Evidence:
             np.concatenate([members, -1 - held_out]),
         )
 
-    def fits(self, sender: int, vectors: Sequence[Seen]) -> Trial:
+    def fits(self, sender: int, vectors: Sequence[ObservedVector]) -> Trial:
         """How well vectors of a worker fit its members and the held-out samples beside them."""
         samples = self.samples(sender)
         return self.trial(sender, np.stack([fit_of(self.loaded(one), samples) for one in vectors]))
@@ -189,7 +189,7 @@ class Evidence:
             self._trials[round] = [self.fits(sender, vectors) for sender, vectors in self.seen(round).items()]
         return self._trials[round]
 
-    def loaded(self, seen: Seen) -> GradientLearner:
+    def loaded(self, seen: ObservedVector) -> GradientLearner:
         """A learner with the weights of a vector; the next call changes them."""
         self._learner.load_parameters((0, self._learner.size), seen.weights)
         if seen.statistics is not None:
@@ -203,7 +203,7 @@ def kinds_of(part: Source) -> np.ndarray:
 
 
 @torch.no_grad()
-def fit_of(learner: GradientLearner, samples: Sequence[Some]) -> np.ndarray:
+def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndarray:
     """How well a learner fits samples, float32 (k,); not finite where the learner has diverged.
 
     Of a classifier this is log(p / (1 - p)) for the probability p of the right class. It orders the samples as their
@@ -230,7 +230,9 @@ def fit_of(learner: GradientLearner, samples: Sequence[Some]) -> np.ndarray:
     return torch.cat(found).numpy()
 
 
-def _negative_losses(learner: GradientLearner, network: Callable[..., Any], samples: Sequence[Some]) -> np.ndarray:
+def _negative_losses(
+    learner: GradientLearner, network: Callable[..., Any], samples: Sequence[SampleSubset]
+) -> np.ndarray:
     """The negative custom loss of each sample."""
     assert learner.custom.loss is not None, "the caller has seen one"
     loss, is_raw = loss_of(learner.settings, learner.custom.loss), not learner.sample_shape

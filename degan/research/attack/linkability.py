@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from degan.research.attack.evidence import Evidence, Some, fit_of
+from degan.research.attack.evidence import Evidence, SampleSubset, fit_of
 from degan.research.attack.measures import ranked
 from degan.storage.runs.attacks import Finding
 
@@ -26,7 +26,7 @@ MOST_SAMPLES = 200
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """How often the true sender's shard is the best one or among the five best, and its mean rank, from 1."""
     workers, random = evidence.settings.workers, evidence.random("linkability")
-    shards = [Some(evidence.train, random.permutation(shard)[:MOST_SAMPLES]) for shard in evidence.shards]
+    shards = [SampleSubset(evidence.train, random.permutation(shard)[:MOST_SAMPLES]) for shard in evidence.shards]
     borders = np.cumsum([len(some.indices) for some in shards])[:-1]
     for case, round in evidence.newest.items():
         senders, fits = [], []

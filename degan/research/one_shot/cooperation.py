@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from degan.data.base import to_floats
-from degan.research.one_shot.makers import Made
+from degan.research.one_shot.makers import SyntheticBatch
 from degan.research.one_shot.pool import pixels_of
 from degan.utils.atomic import write_whole
 from peers.bus.door import Bus
@@ -39,7 +39,7 @@ LOOK_S = 0.5
 PATIENCE_S = 10.0
 
 
-class Packed(msgspec.Struct, forbid_unknown_fields=True):
+class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
     """A batch as it travels: uint8 pixels and int16 labels in the order of memory, and its metrics."""
 
     pixels: bytes
@@ -83,10 +83,10 @@ class Cooperation:
         self,
         number: int,
         last: int,
-        make: Callable[[int], Made],
+        make: Callable[[int], SyntheticBatch],
         tell: Callable[[str], None],
         is_leaving: Callable[[], bool],
-    ) -> Made | None:
+    ) -> SyntheticBatch | None:
         """The next batch of the pool; None if this worker is asked to end before it is there.
 
         Args:
@@ -141,7 +141,7 @@ class Cooperation:
                 continue
         return found
 
-    def _find(self, number: int) -> Made | None:
+    def _find(self, number: int) -> SyntheticBatch | None:
         """A batch that this worker or another one has made."""
         if self._path(number).exists():
             return self._unpacked(self._path(number).read_bytes())
@@ -160,10 +160,10 @@ class Cooperation:
                 self._log(f"batch {number} of worker {peer} is left out: {error}")
         return None
 
-    def _unpacked(self, said: bytes) -> Made:
+    def _unpacked(self, said: bytes) -> SyntheticBatch:
         """Raises ValueError: this is not a batch of this experiment."""
         try:
-            packed = msgspec.msgpack.decode(said, type=Packed)
+            packed = msgspec.msgpack.decode(said, type=PackedBatch)
         except msgspec.MsgspecError as error:
             raise ValueError(f"it cannot be read ({error})") from None
         if len(packed.pixels) != math.prod(self._shape) or len(packed.labels) != 2 * self._shape[0]:
@@ -177,12 +177,12 @@ class Cooperation:
             raise ValueError("it has other classes")
         figures = {name: math.nan if value is None else value for name, value in packed.figures.items()}
         pixels = np.frombuffer(packed.pixels, np.uint8).reshape(self._shape)
-        return Made(to_floats(pixels.copy()), torch.from_numpy(labels), figures)
+        return SyntheticBatch(to_floats(pixels.copy()), torch.from_numpy(labels), figures)
 
-    def _keep(self, number: int, made: Made) -> None:
+    def _keep(self, number: int, made: SyntheticBatch) -> None:
         """Write a batch for this worker's pool, and for the others."""
         labels = made.labels.cpu().numpy().astype("<i2").tobytes()
-        said = msgspec.msgpack.encode(Packed(pixels_of(made.images).tobytes(), labels, {**made.figures}))
+        said = msgspec.msgpack.encode(PackedBatch(pixels_of(made.images).tobytes(), labels, {**made.figures}))
         write_whole(self._path(number), said)
         self._put(number, said)
 

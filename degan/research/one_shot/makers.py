@@ -1,6 +1,6 @@
 """Synthesisers of labelled images: each batch is a function of its number, the teachers, the student and the seed.
 
-`Inverter` inverts the teachers themselves (DeepInversion). `Sampler` takes those of the workers' small
+`Inverter` inverts the teachers themselves (DeepInversion). `GanSampler` takes those of the workers' small
 GANs. Both give the same images on every worker that has the same bundles and the same student.
 """
 
@@ -27,7 +27,7 @@ from degan.utils.seeds import spawn_seed
 BETAS = (0.9, 0.999)
 
 
-class Made(NamedTuple):
+class SyntheticBatch(NamedTuple):
     """A batch of images.
 
     Attributes:
@@ -105,7 +105,7 @@ class Inverter:
         for teacher in self._teachers:
             teacher.statistics.is_on = self._recipe.bn > 0
 
-    def make(self, number: int, student: nn.Module) -> Made:
+    def make(self, number: int, student: nn.Module) -> SyntheticBatch:
         """The batch of this number.
 
         Args:
@@ -141,7 +141,7 @@ class Inverter:
             images = self._scale.image(values).clamp(-1, 1)
             for name, network in (("teacher_accuracy", first.network), ("student_accuracy", student)):
                 figures[name] = float((network(images).argmax(dim=1) == labels).float().mean())
-        return Made(images, labels, figures)
+        return SyntheticBatch(images, labels, figures)
 
     def _descend(
         self, task: _Task, start: torch.Tensor, decode: Callable[[torch.Tensor], torch.Tensor], updates: int
@@ -151,11 +151,11 @@ class Inverter:
         Returns:
             The variables of the lowest loss (or the last ones), and the loss. Images include the jitter of that update.
         """
-        variables, is_picture = start.clone().requires_grad_(True), start.dim() == 4
+        variables, is_image = start.clone().requires_grad_(True), start.dim() == 4
         optimiser = torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS)
         # A new scale for each batch, which must depend on its number alone.
         scaler = grad_scaler(start.device, self._dtype)
-        if self.moments is not None and is_picture:
+        if self.moments is not None and is_image:
             first, second, steps = self.moments
             optimiser.state[variables] = {
                 "step": torch.tensor(float(steps)),
@@ -171,10 +171,10 @@ class Inverter:
             scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
             found = float(loss.detach())
             if self._by.keep == "last" or found < lowest:
-                best, lowest = moved.detach() if is_picture else variables.detach().clone(), found
+                best, lowest = moved.detach() if is_image else variables.detach().clone(), found
             scaler.step(optimiser)
             scaler.update()
-        if not self._by.adam_reset and is_picture and updates and optimiser.state[variables]:
+        if not self._by.adam_reset and is_image and updates and optimiser.state[variables]:
             state = optimiser.state[variables]
             self.moments = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
         return best, lowest
@@ -215,7 +215,7 @@ class Inverter:
         return (weights * found).mean()
 
 
-class Sampler:
+class GanSampler:
     """Images of the workers' GANs, one worker after the other, labelled by that worker's teacher.
 
     So the GANs need no labels, and a worker with a single class gives images of exactly this class.
@@ -227,7 +227,7 @@ class Sampler:
         self._teachers, self._seed, self._size = list(teachers), seed, mode.student.batch
 
     @torch.no_grad()
-    def make(self, number: int, student: nn.Module) -> Made:
+    def make(self, number: int, student: nn.Module) -> SyntheticBatch:
         """The batch of this number; each has images of all workers."""
         began = time.perf_counter()
         random = torch.Generator().manual_seed(spawn_seed(self._seed, "generators", number))
@@ -239,4 +239,4 @@ class Sampler:
             labels.append(teacher.classes[teacher.network(found)[:, teacher.classes].argmax(dim=1)])
         made, wanted = torch.cat(images), torch.cat(labels)
         right = float((student(made).argmax(dim=1) == wanted).float().mean())
-        return Made(made, wanted, {"student_accuracy": right, "seconds": time.perf_counter() - began})
+        return SyntheticBatch(made, wanted, {"student_accuracy": right, "seconds": time.perf_counter() - began})

@@ -22,7 +22,7 @@ import torch
 
 from degan.data.base import to_floats
 from degan.errors import UsageError
-from degan.research.one_shot.makers import Made
+from degan.research.one_shot.makers import SyntheticBatch
 from degan.storage.artifacts.image_grids import grid, to_uint8
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_whole
@@ -35,7 +35,7 @@ def pixels_of(images: torch.Tensor) -> np.ndarray:
     return to_uint8(images).transpose(0, 3, 1, 2)
 
 
-class Pool:
+class ImagePool:
     """A pool of images.
 
     Args:
@@ -73,7 +73,7 @@ class Pool:
     def __len__(self) -> int:
         return len(self.lines) * self._size
 
-    def add(self, made: Made, answers: torch.Tensor | None) -> None:
+    def add(self, made: SyntheticBatch, answers: torch.Tensor | None) -> None:
         """Add the next batch. Raises OSError: a full disk; the batch does not count then."""
         arrays = {"images.u8": pixels_of(made.images), "labels.i2": made.labels.cpu().numpy().astype(np.int16)}
         if answers is not None:

@@ -29,11 +29,11 @@ from degan.models.evaluating import evaluating
 from degan.research.one_shot.bundle import FOLDER as BUNDLES
 from degan.research.one_shot.bundle import Bundle, workers_in
 from degan.research.one_shot.cooperation import Cooperation
-from degan.research.one_shot.makers import Inverter, Made, Sampler, Scale
+from degan.research.one_shot.makers import GanSampler, Inverter, Scale, SyntheticBatch
 from degan.research.one_shot.parts import pair_of, parts_of
-from degan.research.one_shot.pool import Pool, pixels_of
+from degan.research.one_shot.pool import ImagePool, pixels_of
 from degan.research.one_shot.student import FOLDER, Student
-from degan.research.one_shot.teachers import Ensemble, Teacher
+from degan.research.one_shot.teachers import Teacher, TeacherEnsemble
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
@@ -85,17 +85,17 @@ class Stages:
         self._home, self._evaluator, self._device = home, evaluator, device
         self._log, self._tell, self._is_leaving, self._others = log, tell, is_leaving, others
         self._teachers = [Teacher(settings, bundle, shape, device) for bundle in bundles]
-        self._ensemble = Ensemble(self._teachers, self._rules.ensemble)
+        self._ensemble = TeacherEnsemble(self._teachers, self._rules.ensemble)
         classes, own = len(bundles[0].counts), own if self._rules.own_data else None
         self._classes = classes
         self._check_weights(classes, own)
-        self._pool = Pool(home, self._rules.batch, shape, classes)
+        self._pool = ImagePool(home, self._rules.batch, shape, classes)
         self._student = Student(settings, home, shape, classes, own, device)
         if isinstance(self._mode.by, Inversion):
             scale = Scale(bundles, device)
-            self._maker: Inverter | Sampler = Inverter(self._mode, self._teachers, scale, shape, settings.seed)
+            self._maker: Inverter | GanSampler = Inverter(self._mode, self._teachers, scale, shape, settings.seed)
         else:
-            self._maker = Sampler(self._mode, self._teachers, settings.seed)
+            self._maker = GanSampler(self._mode, self._teachers, settings.seed)
         self._load_moments()
 
     @classmethod
@@ -173,10 +173,10 @@ class Stages:
                 self._tell(f"images: batch {len(self._pool.lines)} of {batches}, {speed:,.1f} per second")
         return True
 
-    def _next(self, batches: int, network: nn.Module) -> Made | None:
+    def _next(self, batches: int, network: nn.Module) -> SyntheticBatch | None:
         """The next of `batches` batches; None if this worker is asked to end."""
 
-        def make(number: int) -> Made:
+        def make(number: int) -> SyntheticBatch:
             return self._maker.make(number, network)
 
         number = len(self._pool.lines)
@@ -219,7 +219,7 @@ class Stages:
             )
         return True
 
-    def _fit(self, ensemble: Ensemble) -> None:
+    def _fit(self, ensemble: TeacherEnsemble) -> None:
         """Fit the weights of an ensemble to the first images, which stay the same."""
         if len(self._pool):
             images, labels = self._pool.take(
@@ -239,7 +239,7 @@ class Stages:
         if len(self._teachers) > 1:
             found.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
             for kind in ("uniform", "counts", "learned"):
-                ensemble = Ensemble(self._teachers, kind)
+                ensemble = TeacherEnsemble(self._teachers, kind)
                 if kind == "learned":
                     self._fit(ensemble)
                 found.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})

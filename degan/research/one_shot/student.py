@@ -24,8 +24,8 @@ from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.models import classifiers
 from degan.models.evaluating import evaluating
-from degan.research.one_shot.pool import Pool
-from degan.research.one_shot.teachers import Ensemble, logits_of
+from degan.research.one_shot.pool import ImagePool
+from degan.research.one_shot.teachers import TeacherEnsemble, logits_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.artifacts.rebuilding import STUDENT
@@ -84,7 +84,7 @@ class Student:
 
     # --- an epoch -----------------------------------------------------------------------------
 
-    def train(self, pool: Pool, ensemble: Ensemble) -> dict[str, Any]:
+    def train(self, pool: ImagePool, ensemble: TeacherEnsemble) -> dict[str, Any]:
         """Train an epoch on the pool, and save; returns the metrics. Raises OSError: a full disk."""
         rules, began = self._rules, time.perf_counter()
         random = np.random.default_rng(spawn_seed(self._settings.seed, "epoch", self.epoch))
@@ -124,7 +124,7 @@ class Student:
         return self.lines[-1]
 
     def _batch(
-        self, pool: Pool, ensemble: Ensemble, numbers: np.ndarray, own: np.ndarray, chosen: np.ndarray
+        self, pool: ImagePool, ensemble: TeacherEnsemble, numbers: np.ndarray, own: np.ndarray, chosen: np.ndarray
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
         """Images, labels, and the teachers' logits if the labels are soft."""
         made = numbers[chosen[chosen < len(numbers)]]
@@ -144,12 +144,12 @@ class Student:
     def _loss(self, logits: torch.Tensor, labels: torch.Tensor, answers: torch.Tensor | None) -> torch.Tensor:
         if answers is None:
             return F.cross_entropy(logits, labels, weight=self._class_weights)
-        heat = self._rules.temperature
-        found = F.kl_div(F.log_softmax(logits / heat, dim=1), F.softmax(answers / heat, dim=1), reduction="none").sum(
-            dim=1
-        )
+        temperature = self._rules.temperature
+        found = F.kl_div(
+            F.log_softmax(logits / temperature, dim=1), F.softmax(answers / temperature, dim=1), reduction="none"
+        ).sum(dim=1)
         weights = torch.ones_like(found) if self._class_weights is None else self._class_weights[labels]
-        return heat**2 * (weights * found).sum() / weights.sum().clamp(min=1e-12)
+        return temperature**2 * (weights * found).sum() / weights.sum().clamp(min=1e-12)
 
     def _augmented(self, images: torch.Tensor, random: np.random.Generator) -> torch.Tensor:
         """Each image shifted by up to four pixels, and flipped at random."""
@@ -168,7 +168,7 @@ class Student:
         return padded.permute(0, 2, 3, 1)[every, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
 
     @torch.no_grad()
-    def _held_out(self, pool: Pool) -> float:
+    def _held_out(self, pool: ImagePool) -> float:
         """The share of the held-out images that is classified correctly."""
         numbers, own = _parts(pool, self._own, is_held_out=True)
         parts: list[tuple[np.ndarray, Callable[[np.ndarray], tuple[torch.Tensor, torch.Tensor]]]] = [
@@ -233,7 +233,7 @@ def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:
     return network.eval()
 
 
-def _parts(pool: Pool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
+def _parts(pool: ImagePool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
     """The indices of the synthetic and of the real images, in the held-out part or in the training part."""
     made, real = np.arange(len(pool)), np.arange(0 if own is None else len(own))
     made, real = (part[(part % HELD_OUT == HELD_OUT - 1) == is_held_out] for part in (made, real))

@@ -66,8 +66,8 @@ class Teacher:
     def draw(self, latents: torch.Tensor) -> torch.Tensor:
         """The images of its small GAN."""
         assert self.generator is not None, "the settings have given each worker a GAN"
-        pictures: torch.Tensor = self.generator(latents)
-        return pictures
+        images: torch.Tensor = self.generator(latents)
+        return images
 
 
 def generator_of(settings: Experiment) -> Dcgan | Mlp:
@@ -85,7 +85,7 @@ def _frozen(network: nn.Module, bundle: Bundle, name: str) -> nn.Module:
     return network.eval()
 
 
-class Ensemble:
+class TeacherEnsemble:
     """All teachers together: the weighted sum of their logits.
 
     Args:

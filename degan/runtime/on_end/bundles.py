@@ -58,7 +58,7 @@ LOOK_S = 0.5
 MEASURED = 1000
 
 
-class Layout:
+class BundleLayout:
     """The vectors of a bundle: those of an algorithm, with the running statistics (BatchNorm) split off.
 
     Args:
@@ -117,7 +117,7 @@ class Bundles:
         wait_s: how long this worker has waited for bundles.
     """
 
-    def __init__(self, context: Context, layout: Layout, record: dict[str, Any]):
+    def __init__(self, context: Context, layout: BundleLayout, record: dict[str, Any]):
         self._context, self._layout, self._record = context, layout, record
         self._mode, self._log = context.settings.mode_as(AtTheEnd), context.log
         self.counts, self.wait_s = Counter[str](), 0.0

@@ -13,7 +13,7 @@ import numpy as np
 
 from degan.research.one_shot.bundle import Bundle, BundleError
 from degan.runtime import final_model
-from degan.runtime.on_end.bundles import BOARD, Layout, shares_of
+from degan.runtime.on_end.bundles import BOARD, BundleLayout, shares_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
@@ -62,7 +62,7 @@ def _of_bundle(
 ) -> tuple[Vectors, float]:
     """A site's generator, and its number of samples. Raises BundleError, MessageError."""
     given = {names.AVERAGE: names.size_of(learner.sizes, names.of_average(learner.sizes))}
-    layout = Layout(given, learner.sizes, (learner.size, learner.statistics().size))
+    layout = BundleLayout(given, learner.sizes, (learner.size, learner.statistics().size))
     on_board = layout.on_board(fingerprint, mode)
     channels = form.sample_shape[0] if len(form.sample_shape) == 3 else 0
 

@@ -20,7 +20,7 @@ from degan.runtime.context import Context
 from degan.runtime.mode import Arrays
 from degan.runtime.needs import Needs
 from degan.runtime.on_end.auxiliary_gan import Beside
-from degan.runtime.on_end.bundles import Layout
+from degan.runtime.on_end.bundles import BundleLayout
 from degan.runtime.on_end.runner import EndRunner
 from degan.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
@@ -92,7 +92,7 @@ class OneShotRunner(EndRunner):
         return dataclasses.replace(needed, state_bytes=needed.state_bytes + image_bytes)
 
     @classmethod
-    def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Layout:
+    def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:
         """The teacher, and the generator of the auxiliary GAN. Raises UsageError: the samples are no images."""
         if len(learner.sample_shape) != 3:
             raise UsageError(
@@ -103,7 +103,7 @@ class OneShotRunner(EndRunner):
         if pair is None:
             return super().layout_of(settings, learner, rehearsal)
         given = rehearsal.given | {AVERAGE: names.size_of(pair.sizes, names.of_average(pair.sizes))}
-        return Layout(given, learner.sizes | pair.sizes, (learner.size, learner.statistics().size))
+        return BundleLayout(given, learner.sizes | pair.sizes, (learner.size, learner.statistics().size))
 
     def restore(self, step: int, arrays: Arrays, values: dict[str, Any]) -> int:
         if step and self._beside is not None:

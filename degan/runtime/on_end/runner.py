@@ -21,7 +21,7 @@ from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting
 from degan.runtime.mode import Arrays, Load
 from degan.runtime.needs import Needs, float_bytes
-from degan.runtime.on_end.bundles import Bundles, Layout, record_of
+from degan.runtime.on_end.bundles import BundleLayout, Bundles, record_of
 from degan.runtime.peer_runner import connect
 from degan.runtime.rehearsal import Rehearsal, rehearse, returned
 from degan.settings.schema.experiment import Experiment
@@ -85,9 +85,9 @@ class EndRunner(AloneRunner):
         return Needs(state_bytes=size_bytes, vector_bytes=4 * learner.size)
 
     @classmethod
-    def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Layout:
+    def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:
         """The layout of a bundle."""
-        return Layout(rehearsal.given, learner.sizes, (learner.size, learner.statistics().size))
+        return BundleLayout(rehearsal.given, learner.sizes, (learner.size, learner.statistics().size))
 
     # --- beginning ----------------------------------------------------------------------------
 

@@ -77,7 +77,7 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
 
 
 class Averages:
-    """The averages of one worker; see `degan.runtime.on_graph.runner.Way`.
+    """The averages of one worker; see `degan.runtime.on_graph.runner.GraphTransport`.
 
     Args:
         settings: the experiment; its mode has the settings of gossip.

@@ -46,7 +46,7 @@ EXACT = 2**24
 Numbers = np.ndarray
 
 
-class Offered(NamedTuple):
+class NeighbourOffer(NamedTuple):
     """The vectors of a neighbour.
 
     Attributes:
@@ -127,7 +127,7 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
 
 
 class Offers:
-    """The offers of one worker; see `degan.runtime.on_graph.runner.Way`.
+    """The offers of one worker; see `degan.runtime.on_graph.runner.GraphTransport`.
 
     Args:
         settings: the experiment; its mode has `slack` and `codec`.
@@ -164,8 +164,8 @@ class Offers:
         self._written: dict[str, np.ndarray] = {}
         self._versions = dict.fromkeys(self._sizes, 0)
         # By neighbour the newest vectors that are complete, and those in transit.
-        self._known: dict[int, Offered] = {}
-        self._awaited: dict[int, Offered] = {}
+        self._known: dict[int, NeighbourOffer] = {}
+        self._awaited: dict[int, NeighbourOffer] = {}
 
     def options(self) -> dict[str, Any]:
         # The workers differ, so distances reveal no outlier. Without a bound, a worker may be far ahead.
@@ -229,9 +229,9 @@ class Offers:
                 continue
             known = self._known.get(peer)
             if known is None or known.incarnation != state.incarnation:
-                known = Offered(state.incarnation, 0, {}, {})
+                known = NeighbourOffer(state.incarnation, 0, {}, {})
             vectors = {name: known.vectors[name] for name in versions if known.versions.get(name) == versions[name]}
-            offered = Offered(state.incarnation, state.round, versions, vectors | {DETAILS: details})
+            offered = NeighbourOffer(state.incarnation, state.round, versions, vectors | {DETAILS: details})
             self._awaited[peer] = offered
             orders += [offered.order(peer, name) for name in versions if name not in vectors]
         self._parcels.order(orders)

@@ -47,7 +47,7 @@ from peers.neighbours.sharing import MODEL
 from peers.vectors.graph import Graph
 
 
-class Way(Protocol):
+class GraphTransport(Protocol):
     """One kind of exchange.
 
     Attributes:
@@ -180,7 +180,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         if kind_of(settings.mode_as(Gossip).share) == "wavelet" and importlib.util.find_spec("pywt") is None:
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
 
-    def new_way(self, recorder: Recorder | None) -> Way:
+    def new_way(self, recorder: Recorder | None) -> GraphTransport:
         """The kind of exchange that the algorithm asks for."""
         settings, learner, graph, found = self._settings, self._learner, self.graph, self.rehearsal
         if found.is_offered:

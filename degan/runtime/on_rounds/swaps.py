@@ -65,7 +65,7 @@ def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, in
             return {int(giver): int(taker) for giver, taker in zip(givers, takers, strict=True)}
 
 
-class Incoming(NamedTuple):
+class IncomingSwap(NamedTuple):
     """The incoming network: its sender and the sender's incarnation, its round, and the limits of the wait.
 
     Attributes:
@@ -97,7 +97,7 @@ class Swaps:
         self._me, self._predicted, self._log = link.me, link.predicted, link.log
         self._names = names_of(learner, link.settings, network)
         self._bytes = 4 * size(learner, link.settings, network)
-        self._incoming: Incoming | None = None
+        self._incoming: IncomingSwap | None = None
         self.done = self.missed = 0
         self.givers = Counter[int]()
 
@@ -115,7 +115,7 @@ class Swaps:
         (sender,) = (giver for giver, taker in takers.items() if taker == self._me)
         self._send(takers[self._me], round, {})
         until_s = time.monotonic() + deadline_s
-        self._incoming = Incoming(sender, incarnations.get(sender), round, until_s, deadline_s / 2)
+        self._incoming = IncomingSwap(sender, incarnations.get(sender), round, until_s, deadline_s / 2)
 
     def wait(self, step: int, may_wait: Callable[[int], bool] = lambda sender: True) -> None:
         """Wait for the incoming network, but not so long that this worker misses the round after `step`.
@@ -163,22 +163,22 @@ class Swaps:
         self.givers[received.sender] += 1
         self._end(incoming)
 
-    def _come(self, incoming: Incoming) -> Received | None:
+    def _come(self, incoming: IncomingSwap) -> Received | None:
         return self._messages.get(SWAP, incoming.sender, incoming.round)
 
-    def _is_lost(self, incoming: Incoming) -> bool:
+    def _is_lost(self, incoming: IncomingSwap) -> bool:
         """Whether the sender is gone. A message that it sent before its goodbye may still come."""
         # In the first round no incarnation of the sender may be known yet.
         now = self._roster.peers[incoming.sender].incarnation
         return incoming.sender not in self._roster.reached(incoming.round) or incoming.incarnation not in (None, now)
 
-    def _give_up(self, incoming: Incoming) -> None:
+    def _give_up(self, incoming: IncomingSwap) -> None:
         self.missed += 1
         what = f"the {self.network} of worker {incoming.sender}"
         self._log(f"round {incoming.round}: {what} has not arrived; this worker keeps its own")
         self._end(incoming)
 
-    def _end(self, incoming: Incoming) -> None:
+    def _end(self, incoming: IncomingSwap) -> None:
         self._messages.close_round(SWAP, incoming.round)
         self._incoming = None
 

@@ -73,7 +73,7 @@ class _LastRun:
         return all(id(one) in ours for one in tensors.values())
 
 
-class Evidence:
+class ScoreTracker:
     """The scores of one loop.
 
     Attributes:

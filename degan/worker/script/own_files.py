@@ -88,7 +88,7 @@ def unlink_inputs(folder: Path) -> None:
                 path.unlink() if path.is_symlink() else path.rmdir()
 
 
-class Guard:
+class FileGuard:
     """Protects the files outside `folder` that are older than this object."""
 
     def __init__(self, folder: Path) -> None:
@@ -178,13 +178,13 @@ class Guard:
 
 
 def main(argv: list[str]) -> None:
-    """Run a script as `python` does, under a `Guard` of the working folder; what it prints goes to a file."""
+    """Run a script as `python` does, under a `FileGuard` of the working folder; what it prints goes to a file."""
     output, *argv = argv
     file = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(file, sys.stdout.fileno())
     os.dup2(file, sys.stderr.fileno())
 
-    Guard(Path.cwd()).install()
+    FileGuard(Path.cwd()).install()
     sys.argv, sys.path[0] = argv, str(Path(argv[0]).parent)
     try:
         runpy.run_path(argv[0], run_name="__main__")

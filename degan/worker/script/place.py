@@ -22,7 +22,7 @@ def at_line(frames: traceback.StackSummary, text: str, script: str = "") -> Usag
     return UsageError(f"{place.file}, line {place.line}: {text}; in: {place.text}")
 
 
-class Call:
+class RoundsCall:
     """The current call of `degan.rounds`, with the caller's variables that hold the networks.
 
     Args:

@@ -26,8 +26,8 @@ from degan.training.kept_state import KeptState
 from degan.training.script_tensors import ScriptTensors, networks_of, sums_of
 from degan.worker.script import environment, ranks, site
 from degan.worker.script.accountants import Accountants
-from degan.worker.script.evidence import Evidence
-from degan.worker.script.place import Call
+from degan.worker.script.evidence import ScoreTracker
+from degan.worker.script.place import RoundsCall
 from degan.worker.script.samplers import reseed_samplers
 from degan.worker.script.site import Site, StopScript
 from degan.worker.script.turns import Finished, Train, Trained
@@ -57,7 +57,7 @@ class Rounds:
         self.index, self.rank = 0, ranks.rank()
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
         self._figures: dict[str, float] = {}
-        self.evidence = Evidence(networks)
+        self.evidence = ScoreTracker(networks)
 
     def __len__(self) -> int:
         """The number of passes of the whole run."""
@@ -68,7 +68,7 @@ class Rounds:
             error = UsageError("this loop of degan.rounds is iterated a second time; put all phases into one loop")
             if environment.WORKER_PID not in os.environ:
                 raise error
-            _refuse(Call({}).refusal(error))
+            _refuse(RoundsCall({}).refusal(error))
         self._is_iterated = True
         try:
             while (index := self.begin()) is not None:
@@ -132,7 +132,7 @@ class WorkerRounds(Rounds):
         UsageError: the networks or `keep` cannot be used.
     """
 
-    def __init__(self, networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any, call: Call):
+    def __init__(self, networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any, call: RoundsCall):
         self.site, self._ranks, self._call = site.current(), ranks.Ranks(), call
         if (self.site is None) == (self._ranks.rank == 0):
             raise UsageError(
@@ -256,7 +256,7 @@ def rounds(
     Raises:
         UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows the line.
     """
-    call, is_in_worker = Call(model), environment.WORKER_PID in os.environ
+    call, is_in_worker = RoundsCall(model), environment.WORKER_PID in os.environ
     try:
         networks, samples = networks_of(model), _count("samples", samples, least=1)
         total = None if rounds is None else _count("rounds", rounds, least=0)

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -26,35 +26,20 @@ from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.setup import Setup
 
+if TYPE_CHECKING:
+    from degan.worker.script.site import Site
+
 KEPT, EXACT, MODE = "keep.", "exact.", "mode."
 # The script may read anything, so its data has no digest.
 DATA_DIGEST = "script"
 
 
-class RunningScript(Protocol):
-    """What the setup needs of `degan.worker.script.site.Site`.
-
-    Attributes:
-        kept: the state of each rank after the newest pass.
-        is_restored: whether that is of a checkpoint, and the script has yet to load it.
-        passes: how many the script has taken, those before a resume included.
-        next_step: the step that the worker has begun.
-    """
-
-    kept: list[Kept]
-    is_restored: bool
-    passes: int
-    next_step: int
-
-    def await_exit(self, step: int | None) -> None: ...
-
-
-class Samples(Shard):
+class ScriptShard(Shard):
     """The samples of a script, of which only the number is known."""
 
     wait_s = 0.0
 
-    def __init__(self, count: int, script: RunningScript):
+    def __init__(self, count: int, script: Site):
         self._count, self._script = count, script
 
     def close(self) -> None:
@@ -87,11 +72,11 @@ class ScriptSetup(Setup):
     """
 
     learner: ScriptLearner
-    script: RunningScript
+    script: Site
     record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
 
     @classmethod
-    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: RunningScript) -> ScriptSetup:
+    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: Site) -> ScriptSetup:
         samples, root = learner.samples, settings.data.folder or ""
         found = ScriptData(
             data=settings.data.name, root=root, classes=(UNLABELLED,), train=(samples,), test=(0,), digest=DATA_DIGEST
@@ -99,7 +84,7 @@ class ScriptSetup(Setup):
         return cls(
             settings=settings,
             worker=worker,
-            shard=Samples(samples, script),
+            shard=ScriptShard(samples, script),
             learner=learner,
             evaluator=cast(Any, None),
             classes=found.classes,

@@ -53,7 +53,10 @@ class Site:
         step: of the open pass, or of the final model.
         learner: set by `prepare`.
         failure: the usage error that has ended the script's loop.
-        kept, is_restored, passes, next_step: see `degan.worker.script.setup.RunningScript`.
+        kept: the state of each rank after the latest pass.
+        is_restored: whether that comes from a checkpoint, and the script has yet to load it.
+        passes: how many the script has run, including those before a resume.
+        next_step: the step that the worker has begun.
     """
 
     learner: ScriptLearner

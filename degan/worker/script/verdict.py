@@ -39,9 +39,9 @@ from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import LINE_S
 from degan.worker.script import environment, own_files, rounds, without_peers
-from degan.worker.script.evidence import Evidence
+from degan.worker.script.evidence import ScoreTracker
 from degan.worker.script.site import Site
-from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, Plan, Progress
+from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 
 POLL_S = 0.1
 OTHER_CASES = "the script has tested other cases, or in another order, when it ran alone; fix them, or give patients="
@@ -88,7 +88,7 @@ def _stored(site: Site, step: int, test: Scores | None) -> Verdict | None:
     return found if is_same and (found.personal is not None) == site.settings.run.personal else None
 
 
-def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) -> Verdict:
+def _judge(site: Site, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
     own_models.remove(site.home, "alone")
     own_models.remove(site.home, "personal")
     together = evidence.test
@@ -104,7 +104,7 @@ def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) 
     if torch.cuda.is_initialized():
         torch.cuda.empty_cache()
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
-        again = _Again(site, step, Path(folder), together, evidence.has_repeated, tick)
+        again = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
         alone = again.run("alone", step)
         done = again.progress()
         # Where the last pass was the best one, the choice has given the lone model no advantage.
@@ -117,13 +117,13 @@ def _judge(site: Site, step: int, evidence: Evidence, tick: Callable[[], None]) 
     return Verdict(step=step, overall=found, batches=done.passes, best_batches=done.best_at, personal=chosen)
 
 
-class _Again:
+class _Reruns:
     """Runs the script of a site without peers.
 
     Args:
         folder: for the files that it exchanges with these runs.
         together: the test of the final model.
-        has_repeated: see `Plan`.
+        has_repeated: see `RerunPlan`.
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class _Again:
     def run(self, name: Name, passes: int) -> Scores | str:
         """The test of the run's model, or why there is none; `passes` is its expected length."""
         site, work, output = self._site, self._home / name / "files", self._home / f"{name}.txt"
-        plan = Plan(name, self._step, site.learner.samples, self.progress().validated_at or 0, self._has_repeated)
+        plan = RerunPlan(name, self._step, site.learner.samples, self.progress().validated_at or 0, self._has_repeated)
         (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
         (self._folder / PROGRESS).unlink(missing_ok=True)
         purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")
@@ -208,9 +208,9 @@ class _Again:
                     os.killpg(child.pid, signal.SIGKILL)
                 child.wait()
 
-    def progress(self) -> Progress:
+    def progress(self) -> RerunProgress:
         path = self._folder / PROGRESS
-        return msgspec.json.decode(path.read_bytes(), type=Progress) if path.exists() else Progress()
+        return msgspec.json.decode(path.read_bytes(), type=RerunProgress) if path.exists() else RerunProgress()
 
     def _began_s(self) -> float:
         """When this worker's script first ran, before any resume."""

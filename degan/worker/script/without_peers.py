@@ -46,7 +46,7 @@ WEIGHTS, VALIDATION, TEST = ".safetensors", ".validation", ".test"
 NO_VALIDATION = "the script has no validation to choose on; call degan.score inside its loop"
 
 
-class Plan(msgspec.Struct):
+class RerunPlan(msgspec.Struct):
     """What the worker asks for.
 
     Attributes:
@@ -62,7 +62,7 @@ class Plan(msgspec.Struct):
     has_repeated: bool = False
 
 
-class Progress(msgspec.Struct):
+class RerunProgress(msgspec.Struct):
     """What the script has done.
 
     Attributes:
@@ -121,12 +121,12 @@ class RoundsWithoutPeers(Rounds):
 
     def __init__(self, networks: dict[str, nn.Module], samples: int):
         self._folder = Path(os.environ[environment.WITHOUT_PEERS])
-        self._plan = msgspec.json.decode((self._folder / PLAN).read_bytes(), type=Plan)
+        self._plan = msgspec.json.decode((self._folder / PLAN).read_bytes(), type=RerunPlan)
         super().__init__(networks, self._plan.passes)
         if self.rank == 0 and samples != self._plan.samples:
             raise UsageError(f"the script has {samples:,} samples, and had {self._plan.samples:,} in its first run")
 
-        self._ranks, self._progress, self._best = Ranks(), Progress(), _Best()
+        self._ranks, self._progress, self._best = Ranks(), RerunProgress(), _Best()
         self._trained = self._plan.passes if self._plan.name == ALONE else tuning_passes(self._plan.passes)
         self._candidates: dict[str, _Candidate] = {}
         self._tried: set[str] = set()

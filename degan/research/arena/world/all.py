@@ -12,9 +12,9 @@ import torch
 
 from degan.algorithms import AllExchange
 from degan.errors import UsageError
-from degan.research.arena.world.equals import Equal, run
+from degan.research.arena.world.equals import LeaderlessWorker, run
 from degan.research.arena.world.wire import decoded
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.on_all.exchange_options import layout_of, options_of
 from degan.runtime.on_all.runner import check_exchange
 from peers.exchange.exchange import make_rule
@@ -31,21 +31,21 @@ def play(world: World) -> None:
     run(world, replicas)
 
 
-class Part(NamedTuple):
+class ArrivingPart(NamedTuple):
     """A peer's part of a round, and when it arrives."""
 
     arrival_s: float
     message: Received
 
 
-class Replica(Equal, AllExchange):
+class Replica(LeaderlessWorker, AllExchange):
     """A worker that exchanges with all others.
 
     Args:
         replicas: all workers, this one included.
     """
 
-    def __init__(self, world: World, worker: Worker, replicas: Sequence[Replica]):
+    def __init__(self, world: World, worker: SimulatedWorker, replicas: Sequence[Replica]):
         super().__init__(world, worker, self)
         self._replicas, self._me = replicas, worker.number
         self._layout = layout_of(world.settings, world.learner)
@@ -53,7 +53,7 @@ class Replica(Equal, AllExchange):
         # The newest round that is published, and the one after which this incarnation began.
         self._round = self._since = 0
         # By sender the parts that are not applied yet; our own ones are there for a worker that returns.
-        self._inbox: dict[int, list[Part]] = defaultdict(list)
+        self._inbox: dict[int, list[ArrivingPart]] = defaultdict(list)
         # Our running statistics of the newest two sync points, by round.
         self._statistics: dict[int, np.ndarray] = {}
         # Those with which this worker continues training, while the learner has the mean of all.
@@ -143,11 +143,11 @@ class Replica(Equal, AllExchange):
         self._round += 1
         leaving = self._rule.offer(self._round, self._layout.schedule.slice(self._round), values)
         (message,), size_bytes = decoded(self._layout, self._rule.encode(leaving, {}), self._me, str(self._since))
-        self._inbox[self._me].append(Part(clock.now_s, message))
+        self._inbox[self._me].append(ArrivingPart(clock.now_s, message))
         for peer in self._peers:
             if peer.worker.is_here:
                 arrival_s = world.send(self.worker, peer.worker, size_bytes, clock.now_s)
-                peer._inbox[self._me].append(Part(arrival_s, message))
+                peer._inbox[self._me].append(ArrivingPart(arrival_s, message))
         clock.wake(self.worker.listeners)
         # Workers that are done at the same moment publish before any of them collects.
         clock.sleep_until(clock.now_s)

@@ -8,10 +8,10 @@ from collections import Counter
 import numpy as np
 
 from degan.algorithms import Received
-from degan.research.arena.world.equals import Equal, run
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.equals import LeaderlessWorker, run
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.needs import float_bytes
-from degan.runtime.on_end.bundles import Layout
+from degan.runtime.on_end.bundles import BundleLayout
 from degan.runtime.on_rounds.selection import quorum
 from degan.runtime.rehearsal import copied
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -23,22 +23,22 @@ from peers.wire.layout import payloads_of
 
 def play(world: World) -> None:
     """Train the workers of an `Algorithm`."""
-    run(world, [Equal(world, worker) for worker in world.workers])
+    run(world, [LeaderlessWorker(world, worker) for worker in world.workers])
 
 
 def play_to_the_end(world: World) -> None:
     """Train the workers of an `OnEnd`."""
-    gifts = Gifts(world)
-    run(world, [Giver(world, worker, gifts) for worker in world.workers])
+    gifts = SimulatedBundles(world)
+    run(world, [BundleWorker(world, worker, gifts) for worker in world.workers])
 
 
-class Gifts:
+class SimulatedBundles:
     """The vectors that the workers have given, as they travel."""
 
     def __init__(self, world: World):
         learner = world.learner
         self._world, self._codec = world, build_codec(world.settings.mode_as(AtTheEnd).codec)
-        self._layout = Layout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
+        self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
         self.size_bytes = float_bytes(self._layout.rest)
         self.size_bytes += sum(sum(payloads_of(size, self._codec)) for size in self._layout.weights.values())
         # By giver; None for vectors that are not finite.
@@ -74,10 +74,10 @@ class Gifts:
         return Received(weights, dict.fromkeys(weights, 0), lambda giver: copied(usable[giver]), mean)
 
 
-class Giver(Equal):
+class BundleWorker(LeaderlessWorker):
     """A worker of an `OnEnd`."""
 
-    def __init__(self, world: World, worker: Worker, gifts: Gifts):
+    def __init__(self, world: World, worker: SimulatedWorker, gifts: SimulatedBundles):
         super().__init__(world, worker)
         self._gifts = gifts
 

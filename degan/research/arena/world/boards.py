@@ -10,7 +10,7 @@ import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.gossip import Gossip
 from peers.neighbours.states import State
 from peers.vectors.graph import Graph
@@ -18,7 +18,7 @@ from peers.vectors.graph import Graph
 TO_ALL = -1
 
 
-class Posted(NamedTuple):
+class PostedState(NamedTuple):
     """A state on a board, the bytes that it takes on the wire, and the workers that read this round."""
 
     state: State
@@ -26,7 +26,7 @@ class Posted(NamedTuple):
     readers: tuple[int, ...]
 
 
-class Board:
+class SimulatedBoard:
     """The states of one worker, and its reading of the others'.
 
     Args:
@@ -37,7 +37,7 @@ class Board:
         posted: the newest round that it has posted, or that it has missed.
     """
 
-    def __init__(self, world: World, worker: Worker, graph: Graph, boards: Mapping[int, Board]):
+    def __init__(self, world: World, worker: SimulatedWorker, graph: Graph, boards: Mapping[int, SimulatedBoard]):
         self._world, self._graph, self._boards = world, graph, boards
         mode = world.settings.mode_as(Gossip)
         self._slack = mode.slack
@@ -45,7 +45,7 @@ class Board:
         self.sought = self.posted = 0
         self._last = world.settings.run.steps * world.rehearsed.exchanges * mode.averaging_rounds
         # By reader, then by round.
-        self._states: dict[int, dict[int, Posted]] = {}
+        self._states: dict[int, dict[int, PostedState]] = {}
         # The workers that wait for our next state.
         self._seekers: set[int] = set()
         # By neighbour: the state that is in transit, with the time of its arrival; the newest one that has arrived.
@@ -62,16 +62,18 @@ class Board:
     def post(self, state: State, size_bytes: int, to: int = TO_ALL) -> None:
         """Post a state, once the worker has finished computing."""
         readers = self._graph.readers(self.worker.number, state.round) if to == TO_ALL else (to,)
-        self._world.clock.at(self.worker.time_s, functools.partial(self._show, Posted(state, size_bytes, readers), to))
+        self._world.clock.at(
+            self.worker.time_s, functools.partial(self._show, PostedState(state, size_bytes, readers), to)
+        )
 
-    def _show(self, posted: Posted, to: int) -> None:
+    def _show(self, posted: PostedState, to: int) -> None:
         kept = {round: old for round, old in self._states.get(to, {}).items() if self._is_needed(old)}
         self._states[to] = kept | {posted.state.round: posted}
         seekers, self._seekers = self._seekers, set()
         for seeker in sorted(seekers):
             self._boards[seeker]._read(self.worker.number)
 
-    def _is_needed(self, posted: Posted) -> bool:
+    def _is_needed(self, posted: PostedState) -> bool:
         readers = (self._boards[reader] for reader in posted.readers)
         return self._slack == 0 and any(one.worker.is_here and one.sought <= posted.state.round for one in readers)
 

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from degan.algorithms import AllExchange, GraphExchange
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.driver import Driver
 
 
-class Equal:
+class LeaderlessWorker:
     """A worker that trains alone, and the base of those that exchange."""
 
-    def __init__(self, world: World, worker: Worker, exchange: AllExchange | GraphExchange | None = None):
+    def __init__(self, world: World, worker: SimulatedWorker, exchange: AllExchange | GraphExchange | None = None):
         self.world, self.worker = world, worker
         self.training = world.training_of(worker)
         self.driver = Driver(world.settings, worker.number, self.training, exchange)
@@ -37,13 +37,13 @@ class Equal:
         """After the last step."""
 
 
-def run(world: World, equals: Sequence[Equal]) -> None:
+def run(world: World, equals: Sequence[LeaderlessWorker]) -> None:
     """Let all workers take all steps."""
     steps = world.settings.run.steps
     # By dead worker the last step that it has done.
     dead: dict[int, int] = {}
 
-    def live(equal: Equal, done: int) -> None:
+    def live(equal: LeaderlessWorker, done: int) -> None:
         worker = equal.worker
         for step in range(done + 1, steps + 1):
             if not world.is_up(worker, step):
@@ -62,7 +62,7 @@ def run(world: World, equals: Sequence[Equal]) -> None:
             if world.is_sync_point(step):
                 world.mark(worker, step)
 
-    def help_back(helper: Equal, step: int) -> None:
+    def help_back(helper: LeaderlessWorker, step: int) -> None:
         for number, last in list(dead.items()):
             returning = equals[number]
             if last < step and helper.can_help(number) and world.is_up(returning.worker, step):

@@ -9,8 +9,8 @@ import torch
 
 from degan.algorithms import DETAILS, GraphExchange, Received, Vectors
 from degan.errors import UsageError
-from degan.research.arena.world.boards import TO_ALL, Board
-from degan.research.arena.world.equals import Equal, run
+from degan.research.arena.world.boards import TO_ALL, SimulatedBoard
+from degan.research.arena.world.equals import LeaderlessWorker, run
 from degan.research.arena.world.wire import decoded
 from degan.research.arena.world.workers import World
 from degan.runtime.on_graph import offers
@@ -36,17 +36,17 @@ def play(world: World) -> None:
         offers.check(world.settings)
     graph = graph_of(world.settings)
     gap = graph.spectral_gap() if world.settings.mode_as(Gossip).gossip == "chebyshev" else None
-    boards: dict[int, Board] = {}
+    boards: dict[int, SimulatedBoard] = {}
     for worker in world.workers:
-        boards[worker.number] = Board(world, worker, graph, boards)
+        boards[worker.number] = SimulatedBoard(world, worker, graph, boards)
     buffers = BufferPool()
     run(world, [Neighbour(world, board, graph, gap, buffers) for board in boards.values()])
 
 
-class Neighbour(Equal, GraphExchange):
+class Neighbour(LeaderlessWorker, GraphExchange):
     """A worker on a graph; for its averages it is `degan.runtime.on_graph.channel.Boards`."""
 
-    def __init__(self, world: World, board: Board, graph: Graph, gap: float | None, buffers: BufferPool):
+    def __init__(self, world: World, board: SimulatedBoard, graph: Graph, gap: float | None, buffers: BufferPool):
         super().__init__(world, board.worker, self)
         self._board, self._graph, self._gap, self._buffers = board, graph, gap, buffers
         self._me, self._exchanges = board.worker.number, 0

@@ -13,7 +13,7 @@ import numpy as np
 
 from degan.errors import UsageError
 from degan.research.arena.world.secure_sums import SecureSums
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.connect import begin_with, norm_gate
 from degan.runtime.driver import Driver
 from degan.runtime.needs import leaders_of
@@ -44,18 +44,18 @@ from peers.wire.layout import payloads_of
 
 def play(world: World) -> None:
     """Train the workers of an `OnRounds`."""
-    world.clock.start(Rounds(world).run)
+    world.clock.start(SimulatedRounds(world).run)
     world.clock.run()
 
 
-class Member:
+class SimulatedMember:
     """A worker in rounds.
 
     Attributes:
         shared: the newest shared vectors that it has.
     """
 
-    def __init__(self, world: World, worker: Worker, local_steps: int):
+    def __init__(self, world: World, worker: SimulatedWorker, local_steps: int):
         settings = world.settings
         self._world, self.worker = world, worker
         self._optimiser_state = in_rounds(settings.mode).optimiser_state
@@ -74,7 +74,7 @@ class Member:
         self.shared.model = model
         self.shared.hold()
 
-    def settle(self, leader: Member) -> None:
+    def settle(self, leader: SimulatedMember) -> None:
         """Tell the algorithm if its newest answer is not in the leader's shared vectors."""
         self._world.enter(self.worker)
         self.shared.receipts.settle(leader.shared.receipts.fields())
@@ -99,7 +99,7 @@ class Member:
         return self.shared.joined("answer", answer, rehearsed.answer).copy()
 
 
-class Rounds:
+class SimulatedRounds:
     """All rounds of a run."""
 
     def __init__(self, world: World):
@@ -107,7 +107,7 @@ class Rounds:
         self._world, self._mode = world, in_rounds(settings.mode)
         weak = stragglers(settings)
         self._members = [
-            Member(world, worker, weak.get(worker.number, self._mode.local_steps)) for worker in world.workers
+            SimulatedMember(world, worker, weak.get(worker.number, self._mode.local_steps)) for worker in world.workers
         ]
         self._leaders = [self._members[number] for number in leaders_of(settings)]
         self._leader = self._leaders[0]
@@ -252,7 +252,7 @@ class Rounds:
         world.clock.sleep_until(min(until_s, max(ends_s)))
         return dict(sorted((answers | own).items()))
 
-    def _answer(self, member: Member, step: int, cohort: list[int], question: np.ndarray) -> np.ndarray:
+    def _answer(self, member: SimulatedMember, step: int, cohort: list[int], question: np.ndarray) -> np.ndarray:
         """A member's answer as the leader reads it."""
         member.begin(step)
         member.settle(self._leader)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from degan.research.arena.world.workers import Worker, World
+from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.on_rounds.aggregator import Aggregation
 from degan.runtime.on_rounds.layout import MASKED, fixed_point_of
 from degan.runtime.secure_sum.aggregator import SEED, SecureAggregator
@@ -35,7 +35,12 @@ class SecureSums:
         self._maskers = [Masker(keyring, self._encoding) for keyring in self._keyrings]
 
     def take(
-        self, step: int, leader: Worker, cohort: list[int], question: np.ndarray, answers: dict[int, np.ndarray]
+        self,
+        step: int,
+        leader: SimulatedWorker,
+        cohort: list[int],
+        question: np.ndarray,
+        answers: dict[int, np.ndarray],
     ) -> SecureAggregator:
         """The sum of the answers that have arrived in time; their first upload has been counted."""
         found, cards = self._world.rehearsed, {}
@@ -60,7 +65,7 @@ class SecureSums:
             aggregator.add(Received(SEED, number, "", step, fields={"seed": self._maskers[number].open(attempt)}))
         return aggregator
 
-    def _round_trip(self, leader: Worker, members: Iterable[int], size_bytes: int) -> None:
+    def _round_trip(self, leader: SimulatedWorker, members: Iterable[int], size_bytes: int) -> None:
         world, ends_s = self._world, [self._world.clock.now_s]
         for worker in (world.workers[number] for number in members if number != leader.number):
             worker.time_s = max(worker.time_s, world.send(leader, worker, SEED_BYTES, ends_s[0]))

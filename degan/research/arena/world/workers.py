@@ -19,7 +19,7 @@ from degan.data.splits import class_counts, split
 from degan.errors import UsageError
 from degan.reports import text
 from degan.research.arena.budget import Work
-from degan.research.arena.conditions import Conditions, Fate, fates
+from degan.research.arena.conditions import Conditions, MachineTimeline, fates
 from degan.research.arena.world.clock import Clock, Event
 from degan.research.arena.world.custom_state import CustomState
 from degan.runtime.rehearsal import rehearse
@@ -64,7 +64,7 @@ def silent(line: str) -> None:
     """The log of a simulated worker."""
 
 
-class Worker:
+class SimulatedWorker:
     """One simulated worker.
 
     Attributes:
@@ -77,7 +77,7 @@ class Worker:
         noted: the names that its algorithm has given to `note`.
     """
 
-    def __init__(self, number: int, shard: Shard, fate: Fate):
+    def __init__(self, number: int, shard: Shard, fate: MachineTimeline):
         self.number, self.shard, self.fate = number, shard, fate
         self.time_s = self.sends_until_s = self.receives_until_s = 0.0
         self.batches = self.received_bytes = 0
@@ -102,7 +102,7 @@ class Worker:
         self.batches += 1
 
 
-class Moment(NamedTuple):
+class StepSummary(NamedTuple):
     """The workers after a step.
 
     Attributes:
@@ -144,7 +144,7 @@ class World:
         files: Collection[Path] = (),
     ):
         self.clock, self._budget = Clock(), budget
-        self.look: Callable[[Worker, int], None] = lambda worker, step: None
+        self.look: Callable[[SimulatedWorker, int], None] = lambda worker, step: None
         self.left_out: list[Counter[str]] = []
         device = pick_device(settings.device, 0)
         self.learner = build.of_source(settings, source, 0, device)
@@ -158,19 +158,19 @@ class World:
         self.parts = parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
         self.counts = class_counts(source.labels, parts, len(source.classes))
         self.workers = [
-            Worker(number, Shard(source, parts[number], settings.seed, number, settings.data.batch_size), fate)
+            SimulatedWorker(number, Shard(source, parts[number], settings.seed, number, settings.data.batch_size), fate)
             for number, fate in enumerate(fates(conditions, settings.workers, settings.seed))
         ]
         self._first_state = [self.learner.put_aside(), self._custom.aside()]
         # Only user code draws from the generators of numpy and Python.
         self._has_user_code = settings.mode.is_own or bool(user_code.facts())
-        self._inside: Worker | None = None
+        self._inside: SimulatedWorker | None = None
         self._done: dict[int, list[Work]] = defaultdict(list)
         self._notes: dict[int, list[dict[str, float]]] = defaultdict(list)
 
     # --- the learner --------------------------------------------------------------------------
 
-    def enter(self, worker: Worker) -> None:
+    def enter(self, worker: SimulatedWorker) -> None:
         """Swap a worker's networks, optimisers and random generators into the learner."""
         worker.time_s = max(worker.time_s, self.clock.now_s)
         if worker is self._inside:
@@ -197,7 +197,9 @@ class World:
             torch.manual_seed(seed)
             seed_libraries(seed)
 
-    def training_of(self, worker: Worker, vectors: list[str] | None = None, steps: int | None = None) -> Training:
+    def training_of(
+        self, worker: SimulatedWorker, vectors: list[str] | None = None, steps: int | None = None
+    ) -> Training:
         """A worker's own part of the algorithm; the arguments are those of `Training`."""
         self.enter(worker)
         self.learner.samples = len(worker.shard)
@@ -207,14 +209,14 @@ class World:
         self.left_out.append(training.guard.counts)
         return training
 
-    def begin_step(self, worker: Worker, step: int) -> None:
+    def begin_step(self, worker: SimulatedWorker, step: int) -> None:
         """As `enter`, with the learning rates of a step."""
         self.enter(worker)
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
 
-    def hand_over(self, giver: Worker, taker: Worker, names: list[str]) -> None:
+    def hand_over(self, giver: SimulatedWorker, taker: SimulatedWorker, names: list[str]) -> None:
         """Send these vectors of one worker's learner to another, which waits for them."""
         self.enter(giver)
         vectors, counters = self.learner.state(names)
@@ -224,7 +226,7 @@ class World:
 
     # --- links and deaths ---------------------------------------------------------------------
 
-    def send(self, sender: Worker, receiver: Worker, size_bytes: int, time_s: float) -> float:
+    def send(self, sender: SimulatedWorker, receiver: SimulatedWorker, size_bytes: int, time_s: float) -> float:
         """When a message arrives. Each worker sends one message at a time, and receives one at a time."""
         near, far = sender.fate.at(time_s), receiver.fate.at(time_s)
         megabits = 8 * size_bytes / 1e6
@@ -233,16 +235,16 @@ class World:
         receiver.received_bytes += size_bytes
         return max(sender.sends_until_s, receiver.receives_until_s) + near.delay / 1000
 
-    def is_up(self, worker: Worker, step: int) -> bool:
+    def is_up(self, worker: SimulatedWorker, step: int) -> bool:
         """Whether a worker's fate lets it begin a step now."""
         return worker.fate.is_up(self.clock.now_s, (step - 1) / self.settings.run.steps)
 
-    def kill(self, worker: Worker) -> None:
+    def kill(self, worker: SimulatedWorker) -> None:
         """The others notice a death after a lease."""
         worker.missed_s = self.clock.now_s + self.settings.bus.lease_s
         self.clock.wake(worker.listeners)
 
-    def await_peer(self, peer: Worker) -> bool:
+    def await_peer(self, peer: SimulatedWorker) -> bool:
         """Wait for the next message of a peer; False, at the end of its lease, where it is dead."""
         if peer.missed_s is None:
             self.clock.wait(peer.listeners)
@@ -258,7 +260,7 @@ class World:
         periods = run.evaluate_every, run.snapshot_every, self.settings.checkpoint_every
         return step == run.steps or any(every and step % every == 0 for every in periods)
 
-    def end_step(self, worker: Worker, step: int, figures: Mapping[str, float]) -> None:
+    def end_step(self, worker: SimulatedWorker, step: int, figures: Mapping[str, float]) -> None:
         """Note that a worker is done with a step. Raises OverBudget."""
         losses = {*self.learner.losses} - (worker.noted if self.settings.mode.is_own else set())
         worker.notes |= {f"train_{name}" if name in losses else printable(name): one for name, one in figures.items()}
@@ -282,21 +284,21 @@ class World:
         batches, sizes_bytes, times_s = zip(*self._done[step], strict=True)
         return Work(statistics.fmean(batches), statistics.fmean(sizes_bytes), max(times_s))
 
-    def mark(self, worker: Worker, step: int) -> None:
+    def mark(self, worker: SimulatedWorker, step: int) -> None:
         """Measure a worker after a step."""
         self._notes[step].append(worker.notes)
         worker.notes = {}
         self.enter(worker)
         self.look(worker, step)
 
-    def moments(self) -> list[Moment]:
+    def moments(self) -> list[StepSummary]:
         """The steps at which the run was measured."""
         moments = []
         for step, notes in sorted(self._notes.items()):
             names = dict.fromkeys(name for one in notes for name in one)
             with np.errstate(all="ignore"):
                 means = {name: float(np.mean([one[name] for one in notes if name in one])) for name in names}
-            moments.append(Moment(step, self._work(step), len(notes), means))
+            moments.append(StepSummary(step, self._work(step), len(notes), means))
         return moments
 
     def shared(self) -> list[str]:

@@ -32,7 +32,7 @@ from degan.storage.runs.folder import DATA
 Origin = tuple[int, int, int]
 
 
-class Ensemble(NamedTuple):
+class WeightedGenerators(NamedTuple):
     """The weights of the chosen generators, their distance, and the time that the weights took."""
 
     weights: dict[Origin, float]
@@ -80,14 +80,14 @@ class Pool:
         latent = latent_of(network, self._settings.gan.latent)
         return lambda count: network(torch.randn(count, latent, generator=random))
 
-    def mix(self, size: int, steps: int) -> Ensemble:
+    def mix(self, size: int, steps: int) -> WeightedGenerators:
         """The best mixture of at most `size` generators, after some steps of the weights."""
         origins = list(self._moments)
         first = greedy(self._distance(origins), len(origins), size)
         chosen, sigma = [origins[one] for one in np.flatnonzero(first)], self._rules.sigma
         began, random = time.monotonic(), np.random.default_rng(self._seed)
         weights, score = evolve(first[first > 0], self._distance(chosen), sigma, steps, random)
-        return Ensemble(dict(zip(chosen, weights.tolist(), strict=True)), score, time.monotonic() - began)
+        return WeightedGenerators(dict(zip(chosen, weights.tolist(), strict=True)), score, time.monotonic() - began)
 
     def _distance(self, origins: Sequence[Origin]) -> Score:
         return frechet.of_mixtures([self._moments[origin] for origin in origins], self._reference)
@@ -105,7 +105,7 @@ class Pool:
         score, best = min(found)
         return best, score
 
-    def write(self, folder: Path, found: Ensemble) -> None:
+    def write(self, folder: Path, found: WeightedGenerators) -> None:
         """Write an ensemble as a folder of its own. Raises OSError."""
         members = [
             mixture.Member(weight, *origin, self.generators[origin].state_dict())

@@ -8,7 +8,7 @@ import pytest
 from degan import HOME
 from degan.cli.arena import main
 from degan.research.arena.budget import Work, read_bytes
-from degan.research.arena.cells import AVERAGED, Cell, Point, Result
+from degan.research.arena.cells import AVERAGED, ArenaCell, CellResult, Point
 from degan.research.arena.claims import claims_of
 from degan.research.arena.conditions import Conditions
 from degan.research.arena.entries import entries_of, task_file
@@ -165,7 +165,7 @@ def standing(name, curves, batches=10):
     """A row with an accuracy for each seed and point; ten steps lie between two points."""
     (entry,) = entries_of([name], task_file("digits"), [])
     results = [
-        Result(
+        CellResult(
             "accuracy",
             [
                 Point(10 * n, Work(batches * n, 1, 1), 1, {AVERAGED: {"accuracy": one}})
@@ -174,7 +174,7 @@ def standing(name, curves, batches=10):
         )
         for curve in curves
     ]
-    return Standing(Cell(name, entry.settings, None, Conditions(), Work(30), 1, "", 0.1), results)
+    return Standing(ArenaCell(name, entry.settings, None, Conditions(), Work(30), 1, "", 0.1), results)
 
 
 @pytest.mark.parametrize(

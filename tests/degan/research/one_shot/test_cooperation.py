@@ -7,7 +7,7 @@ import torch
 
 from degan.research.one_shot import cooperation
 from degan.research.one_shot.cooperation import AT, BATCH, Cooperation
-from degan.research.one_shot.makers import Made
+from degan.research.one_shot.makers import SyntheticBatch
 from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
 
@@ -15,7 +15,9 @@ SHAPE, CLASSES, LAST = (2, 1, 3, 3), 10, 9
 
 
 def batch(number):
-    return Made(torch.full(SHAPE, number / 127.5 - 1), torch.tensor([number, 3]), {"teacher": 1, "loss": None})
+    return SyntheticBatch(
+        torch.full(SHAPE, number / 127.5 - 1), torch.tensor([number, 3]), {"teacher": 1, "loss": None}
+    )
 
 
 class Student:

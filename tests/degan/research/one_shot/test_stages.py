@@ -13,10 +13,10 @@ import torch
 import config
 from config import UsageError
 from degan.research.one_shot.bundle import FOLDER, Bundle
-from degan.research.one_shot.makers import Inverter, Sampler, Scale
-from degan.research.one_shot.pool import Pool
+from degan.research.one_shot.makers import GanSampler, Inverter, Scale
+from degan.research.one_shot.pool import ImagePool
 from degan.research.one_shot.student import Student
-from degan.research.one_shot.teachers import Ensemble, Teacher
+from degan.research.one_shot.teachers import Teacher, TeacherEnsemble
 from tests.support.distilled import CLASSES, CPU, SHAPE, World, experiment
 
 
@@ -85,13 +85,13 @@ def test_a_masked_batch_has_the_classes_of_its_teacher():
     assert set(inverter(halves).make(1, student).labels.tolist()) <= set(range(5, 10))
     both = inverter(halves, teachers={"kind": "cycle", "mask": False}).make(0, student).labels
     assert both.min() < 5 <= both.max()
-    ensemble = Ensemble(halves.teachers(), "counts")
+    ensemble = TeacherEnsemble(halves.teachers(), "counts")
     assert ensemble.weights[0].tolist() == [1.0] * 5 + [0.0] * 5, "the word of who has seen a class"
 
 
 def test_pictures_of_generators_have_the_classes_of_their_workers():
     halves = World(experiment(split={"kind": "classes", "groups": [[3], [7]]}, by={"kind": "generators"}), steps=1)
-    made = Sampler(halves.settings.mode, halves.teachers(), 1).make(0, student_network(halves))
+    made = GanSampler(halves.settings.mode, halves.teachers(), 1).make(0, student_network(halves))
     assert made.labels.tolist() == [3] * 8 + [7] * 8 and made.images.shape == (16, *SHAPE)
 
 
@@ -109,7 +109,7 @@ def test_pictures_may_begin_with_a_generator(world):
 
 def test_a_pool_that_was_cut_off_goes_on_with_its_batch(world, tmp_path):
     maker, student = inverter(world), student_network(world)
-    pool = Pool(tmp_path, 16, SHAPE, CLASSES)
+    pool = ImagePool(tmp_path, 16, SHAPE, CLASSES)
     made = [maker.make(number, student) for number in range(3)]
     for one in made[:2]:
         pool.add(one, torch.zeros(16, CLASSES))
@@ -117,15 +117,15 @@ def test_a_pool_that_was_cut_off_goes_on_with_its_batch(world, tmp_path):
         file.write(b"half a batch")
     with open(tmp_path / "pool" / "batches.jsonl", "a") as file:
         file.write('{"batch": 2, "half')
-    again = Pool(tmp_path, 16, SHAPE, CLASSES)
+    again = ImagePool(tmp_path, 16, SHAPE, CLASSES)
     assert len(again) == 32
     again.add(made[2], torch.zeros(16, CLASSES))
     images, labels = again.take(np.arange(48))
     assert torch.equal(labels, torch.cat([one.labels for one in made]))
     assert (images - torch.cat([one.images for one in made])).abs().max() <= 1 / 255 + 1e-6
-    assert len(Pool(tmp_path, 16, SHAPE, CLASSES)) == 48
+    assert len(ImagePool(tmp_path, 16, SHAPE, CLASSES)) == 48
     with pytest.raises(UsageError, match="another experiment"):
-        Pool(tmp_path, 8, SHAPE, CLASSES)
+        ImagePool(tmp_path, 8, SHAPE, CLASSES)
 
 
 # --- the student -------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def test_the_new_folder_has_the_inputs_and_none_of_the_results(tmp_path):
 
 def _overwrite(old: Path, work: Path) -> None:
     os.chdir(work)
-    own_files.Guard(work).install()
+    own_files.FileGuard(work).install()
     torch.save(torch.ones(1), old / "saved")
     assert torch.load(old / "saved").item() == 1
     safetensors.torch.save_file({"a": torch.ones(1)}, old / "safe")

@@ -7,7 +7,7 @@ import pytest
 from torch import nn
 
 import degan
-from degan.worker.script.place import Call
+from degan.worker.script.place import RoundsCall
 
 
 def test_the_loop_counts_as_range_does_and_runs_once():
@@ -44,7 +44,7 @@ def test_the_data_root_is_the_sites_or_the_default(monkeypatch):
 
 def test_a_second_variable_may_change_while_the_model_is_trained():
     model = best = nn.Linear(1, 1)
-    call = Call(model)
+    call = RoundsCall(model)
     best = copy.deepcopy(best)
     call.check_kept(is_idle=False)
     with pytest.raises(degan.UsageError, match=r"^best is replaced"):
@@ -53,7 +53,7 @@ def test_a_second_variable_may_change_while_the_model_is_trained():
 
 def test_a_replaced_entry_of_the_dict_is_refused():
     networks = {"generator": nn.Linear(1, 1)}
-    call = Call(networks)
+    call = RoundsCall(networks)
     networks["generator"] = nn.Linear(1, 1)
     with pytest.raises(degan.UsageError, match="the network 'generator' is replaced"):
         call.check_kept(is_idle=False)

@@ -15,7 +15,7 @@ from degan.metrics import scores
 from degan.storage.runs.verdict import Personal
 from degan.worker.script import environment, evidence, rounds
 from degan.worker.script.site import StopScript
-from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, Plan, Progress
+from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, RerunPlan, RerunProgress
 
 KEY, CASES = "classifier.weight", 20
 
@@ -51,7 +51,7 @@ def again(tmp_path, monkeypatch):
     monkeypatch.setenv(environment.WITHOUT_PEERS, str(tmp_path))
 
     def run(name, passes=6, samples=5, validated_at=0, **how):
-        (tmp_path / PLAN).write_bytes(msgspec.json.encode(Plan(name, passes, samples, validated_at)))
+        (tmp_path / PLAN).write_bytes(msgspec.json.encode(RerunPlan(name, passes, samples, validated_at)))
         with pytest.raises(StopScript):
             script(**how)
         test = scores.read(tmp_path / f"{name}.test").values["mae"]
@@ -125,7 +125,7 @@ def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():
 @pytest.mark.parametrize("offset", [0.0, 100.0])
 def test_a_test_on_the_validation_cases_is_noticed(again, offset, tmp_path):
     again("alone", test_offset=offset)
-    assert msgspec.json.decode((tmp_path / PROGRESS).read_bytes(), type=Progress).is_tested_on_validation == (
+    assert msgspec.json.decode((tmp_path / PROGRESS).read_bytes(), type=RerunProgress).is_tested_on_validation == (
         not offset
     )
 
