@@ -62,7 +62,8 @@ class AlgorithmState:
     """
 
     def __init__(self, algorithm: object, name: str):
-        self._attributes, self._name = vars(algorithm), name
+        self._attributes = vars(algorithm)
+        self._name = name
         self._not_state = {"random", *self._attributes}
         self._first_names: set[str] = set()
         self._first_arrays = weakref.WeakValueDictionary[str, np.ndarray]()

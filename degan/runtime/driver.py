@@ -252,7 +252,8 @@ class Driver:
         except (UsageError, PeersError, InterruptedStep, KeyboardInterrupt):
             raise
         except BaseException as error:  # `sys.exit` in an algorithm would end the worker as if it had finished.
-            frames, text = traceback.extract_tb(error.__traceback__), " ".join(str(error).split())
+            frames = traceback.extract_tb(error.__traceback__)
+            text = " ".join(str(error).split())
             if isinstance(error, TypeError) and all(frame.filename == __file__ for frame in frames):
                 # The call itself has failed: the method has the wrong signature.
                 raise UsageError(f"{text}; degan.algorithms shows the arguments of each method") from None

@@ -85,7 +85,8 @@ class Writes:
 
     def spare(self, size: int) -> np.ndarray | None:
         """The memory of a dropped copy: numpy cannot compute in a watched one, and new pages are slow."""
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         return spare if spare is not None and spare.size == size else None
 
     def watched(self, values: np.ndarray, vector: NetworkVector, reader: FrameType) -> np.ndarray:

@@ -121,7 +121,8 @@ class NoPeers(AllExchange, GraphExchange):
 
 
 def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: int) -> Rehearsal:
-    mode, nobody = settings.mode, NoPeers()
+    mode = settings.mode
+    nobody = NoPeers()
     vectors = names.of_model(learner.sizes, mode.optimiser_state == "average") if isinstance(mode, InRounds) else None
     training = Training(settings, stand_in, lambda line: None, vectors)
     # A round with `local_time_s` would take its full time here.
@@ -176,7 +177,8 @@ def _rounds(
     """The rounds of a worker that leads, and is its own cohort. Raises UsageError."""
     name = settings.mode.algorithm
     given = returned(name, "start", shared)
-    found, learns = [], False
+    found = []
+    learns = False
     for step in range(1, steps + 1):
         driver.begin(step, next_batch)
         cohort = driver.choose([0])

@@ -77,7 +77,8 @@ class Training:
         allocate: Callable[[int], np.ndarray] = new,
     ):
         mode = settings.mode
-        self.learner, self.guard = learner, NonFiniteGuard(learner, log)
+        self.learner = learner
+        self.guard = NonFiniteGuard(learner, log)
         self.size, self.sample_shape = learner.size, learner.sample_shape
         self.samples = learner.samples
         self.on_repeat: Callable[[], None] = lambda: None
@@ -87,7 +88,8 @@ class Training:
         self._sections = learner.sections(asked.local_updates)
         self.steps: int = steps or asked.local_steps
         self.time_s = asked.local_time_s
-        self.copies, self._allocate = True, allocate
+        self.copies = True
+        self._allocate = allocate
         self.is_loading, self.loads = True, 0
         self.variances = Variances(mode, learner, log)
         self.writes = Writes(log)
@@ -102,8 +104,10 @@ class Training:
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
-        self._next_batch, self._batch = accumulating(next_batch, self._accumulate, not self.sample_shape), None
-        self.losses, self.is_fresh = {}, False
+        self._next_batch = accumulating(next_batch, self._accumulate, not self.sample_shape)
+        self._batch = None
+        self.losses = {}
+        self.is_fresh = False
         self.taken.clear()
         self._notes = {}
 
@@ -195,7 +199,8 @@ class Training:
     @property
     def layers(self) -> dict[str, Layer]:
         """As `Algorithm.layers`."""
-        found, start = {}, 0
+        found = {}
+        start = 0
         for name, shape in self.learner.layers.items():
             found[name] = Layer(slice(start, start + math.prod(shape)), shape)
             start += math.prod(shape)

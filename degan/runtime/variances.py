@@ -47,7 +47,8 @@ class Variances:
 
     def warn(self) -> None:
         """Log the first negative variance among the values that were loaded since the last call."""
-        is_due, self._is_due = self._is_due, False
+        is_due = self._is_due
+        self._is_due = False
         if is_due and not self._has_logged and (found := _negative(self._layers)):
             self._has_logged = True
             self._log(f"{found}; {FIX if self._mode.is_own else OF_PEERS}")

@@ -70,7 +70,8 @@ def claims_of(standings: Standings) -> list[Claim]:
     for name, other, by in PUBLISHED:
         if name not in by_name or other not in by_name or (by == OWN and OWN not in standings.measures):
             continue
-        pair, among = [by_name[name], by_name[other]], standings
+        pair = [by_name[name], by_name[other]]
+        among = standings
         if by in AXES and not any(math.isfinite(cost) for one in pair for cost in standings.costs(one, by)):
             # Derive a target from these two alone.
             among = Standings(pair, standings.measure, None)
@@ -126,22 +127,29 @@ def _weighed(standings: Standings, row: Standing, rival: Standing, by: str, why:
     if outcome == FAILS and by in AXES and _curves(row) != _curves(rival):
         earliest = [standings.arrival(result, by)[0] for result in row.results]
         if any(map(_is_ahead, earliest, theirs)):
-            outcome, reason = OPEN, "but the measured points are too far apart (--points)"
+            outcome = OPEN
+            reason = "but the measured points are too far apart (--points)"
     if not any(map(math.isfinite, ours + theirs)):
-        outcome, reason = OPEN, "neither gets there"
+        outcome = OPEN
+        reason = "neither gets there"
     elif len(ours) == 1:
-        outcome, reason = OPEN, "with one seed only"
+        outcome = OPEN
+        reason = "with one seed only"
     elif outcome != OPEN and ((row if outcome == HOLDS else rival).work or Work(0, 0, 0)).exceeds(
         row.cell.budget, OVERDRAWN
     ):
-        outcome, reason = OPEN, "but one step of the better one exceeds the budget"
+        outcome = OPEN
+        reason = "but one step of the better one exceeds the budget"
     elif outcome == HOLDS and (shared := _shared(row) - _shared(rival)):
-        outcome, reason = OPEN, f"but its simulated workers share {min(shared)}, which real ones cannot"
+        outcome = OPEN
+        reason = f"but its simulated workers share {min(shared)}, which real ones cannot"
 
-    verb, rest = "end", f"better than {rival.cell.label}"
+    verb = "end"
+    rest = f"better than {rival.cell.label}"
     if by in AXES:
         target = value_text(standings.metric, standings.target)
-        verb, rest = "reach", f"{target} {SOONER[by]} than {rival.cell.label}"
+        verb = "reach"
+        rest = f"{target} {SOONER[by]} than {rival.cell.label}"
     does = f"{verb}es" if verb == "reach" else f"{verb}s"
     predicate = {HOLDS: does, FAILS: f"does not {verb}", OPEN: f"is not shown to {verb}"}[outcome]
     measure = f"{text.word(standings.metric)}, {MEASURES[by if by in MEASURES else standings.measure]}"

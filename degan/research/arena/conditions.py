@@ -187,7 +187,8 @@ def _plain(cell: str, marks: set[str], has_commas: bool, where: str) -> str:
         if len(marks) == 1:
             (point,) = marks
         elif "," in cell or marks or not has_commas:
-            whole, small = re.sub("[.,]", "", cell), cell.replace(",", ".")
+            whole = re.sub("[.,]", "", cell)
+            small = cell.replace(",", ".")
             raise UsageError(f"{where} {cell}: may be {whole} or {float(small):g}; write {whole} or {small}0")
     separator = "," if point == "." else "."
     if re.fullmatch(rf"\+?(?!0)\d{{1,3}}(?:[{separator}]\d{{3}})+(?:[{point}]\d+)?", cell):

@@ -97,7 +97,8 @@ class Contest:
         if settings.data.site_roots:
             raise UsageError("data.root: the arena splits one dataset; give one folder, and a data.split")
         whole = dataset(settings.data)
-        found, valid = whole.record(settings.data.name), whole.valid and whole.valid.resized(settings.image_size)
+        found = whole.record(settings.data.name)
+        valid = whole.valid and whole.valid.resized(settings.image_size)
         held_out.check(settings, found)
         self._source = load(settings.data, settings.image_size, "train")
         # The samples of the user's dataset may be random.
@@ -150,7 +151,8 @@ class Contest:
         self._use(entry.code)
         with provenance.recording(self._files[entry.code] if entry.settings.mode.is_own else set()):
             self._template(number, Choice(1.0))
-        declared, where = class_of(entry.settings).search_space, f"{entry.settings.mode.algorithm}.search_space"
+        declared = class_of(entry.settings).search_space
+        where = f"{entry.settings.mode.algorithm}.search_space"
         if not isinstance(declared, Mapping) or not all(isinstance(one, list | tuple) for one in declared.values()):
             raise UsageError(f'{where}: expected a list of values for each setting, as {{"local_steps": [1, 5, 20]}}')
 
@@ -286,7 +288,8 @@ class Contest:
 
     def work(self, job: Job) -> None:
         """Simulate a cell, and write its file. Raises UsageError."""
-        cell, folder = self._cell_of(job), Path(job.path).parent
+        cell = self._cell_of(job)
+        folder = Path(job.path).parent
         if cell.path(folder) != Path(job.path):
             raise UsageError(f"{cell.label}: its code or data changed during the comparison; run the command again")
         self._use(cell.code)

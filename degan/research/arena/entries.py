@@ -118,7 +118,8 @@ def _entry(label: str, task: Path, name: str, overrides: Sequence[str], own: Seq
         raise UsageError(
             f"{name} makes its result from a run's files, and is not simulated; use python -m launch sweep"
         )
-    known, published = set(mode.__struct_fields__), algorithms.own_defaults(mode)
+    known = set(mode.__struct_fields__)
+    published = algorithms.own_defaults(mode)
     # Such an algorithm is defined by its graph.
     known -= published & {"graph"}
     chosen = [override for override in overrides if _mode_key(override) in (None, *known)]

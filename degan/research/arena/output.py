@@ -74,7 +74,8 @@ def _csv(standings: Standings) -> str:
     writer = csv.writer(content, lineterminator="\n")
     writer.writerow(map(_as_text, [*fixed, *scores, *notes, "step", "settings"]))
     for row in rows:
-        label, settings = _as_text(row.cell.label), tables.settings_text(row)
+        label = _as_text(row.cell.label)
+        settings = tables.settings_text(row)
         for seed, result in enumerate(row.results, start=row.cell.settings.seed):
             for point in result.points:
                 work = [f"{value:.12g}" for value in point.work]
@@ -168,7 +169,9 @@ def _table(rows: Sequence[Standing], lines: tables.Lines) -> Table:
 
 
 def _page(standings: Standings, command: str) -> str:
-    rows, ranked, metric = tables.shown(standings), standings.measure, standings.metric
+    rows = tables.shown(standings)
+    ranked = standings.measure
+    metric = standings.metric
     blocks: list[Block] = [
         Grid([_score_figure(standings, rows, axis, ranked, metric) for axis in AXES], "arena"),
         "Line: median of the seeds. Band: their range. Level line: the target. Point at a row to see its curves.",

@@ -76,7 +76,8 @@ def of_weights(networks: Iterable[torch.nn.Module]) -> str:
 
 def with_imports(files: Iterable[Path]) -> set[Path]:
     """Some files, and all local modules and packages that they import, directly or not."""
-    found, waiting = set[Path](), [file.resolve() for file in files]
+    found = set[Path]()
+    waiting = [file.resolve() for file in files]
     while waiting:
         if (file := waiting.pop()) in found:
             continue

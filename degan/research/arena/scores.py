@@ -99,7 +99,8 @@ class Scorer:
         def own(cases: Cases) -> Cases:
             return Cases(cases.source, own_test_samples(worker.shard.source, held, cases.source, cases.numbers))
 
-        test, valid = own(self._evaluator.test), self._evaluator.valid
+        test = own(self._evaluator.test)
+        valid = self._evaluator.valid
         return (test, None if valid is None else own(valid)) if len(test) else None
 
     def look(self, worker: SimulatedWorker, step: int) -> None:
@@ -117,7 +118,8 @@ class Scorer:
 
     def by_step(self) -> dict[int, dict[str, Values]]:
         """After the run: the scores by step, measure and metric."""
-        learner, found = self._build(), {}
+        learner = self._build()
+        found = {}
         for step, common in self._common.items():
             count, sums = self._sums[step]
             for tensor, total in zip(_tensors(learner), sums, strict=True):

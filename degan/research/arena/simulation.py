@@ -51,7 +51,8 @@ class Simulator:
     """
 
     def __init__(self, settings: Experiment, source: Source, valid: Source | None = None):
-        self._source, self._has_utility = source, UTILITY.setting in settings.run.metrics
+        self._source = source
+        self._has_utility = UTILITY.setting in settings.run.metrics
         self.device = pick_device(settings.device, 0)
         self._evaluator = evaluator_of(settings, None, self.device, source, valid)
         self._measured = GAN_MEASURED if settings.classifier is None else MEASURED
@@ -72,9 +73,11 @@ class Simulator:
         """The result of a cell, whose code is in use and has these files. Raises UsageError."""
         if not files:
             return self._within_budget(cell, files)
-        reads, began_ns = self._reads[cell.code], time.time_ns()
+        reads = self._reads[cell.code]
+        began_ns = time.time_ns()
         while True:
-            known, opened = modules_of({*files, *reads}), set[Path]()
+            known = modules_of({*files, *reads})
+            opened = set[Path]()
             with provenance.recording(opened, by=files):
                 result = self._within_budget(cell, {*files, *reads})
             for file in provenance.with_imports(opened) - reads.keys():
@@ -86,7 +89,8 @@ class Simulator:
             import_again(late)
 
         written = provenance.written_since(opened, began_ns)
-        shared, remarks = [printable(file.name) for file in written], list(result.remarks)
+        shared = [printable(file.name) for file in written]
+        remarks = list(result.remarks)
         if shared:
             remarks.append(
                 f"reads {shared[0] if len(shared) == 1 else f'{len(shared)} files such as {shared[0]}'}, written "
@@ -97,7 +101,9 @@ class Simulator:
         return msgspec.structs.replace(result, remarks=remarks, shared=result.shared + shared, reads=digests)
 
     def _within_budget(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
-        steps, metric, has_costly_end = cell.settings.run.steps, self.metric, False
+        steps = cell.settings.run.steps
+        metric = self.metric
+        has_costly_end = False
         for _ in range(MOST_ATTEMPTS):
             # The workers of the previous run have reference cycles.
             gc.collect()

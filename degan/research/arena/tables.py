@@ -35,7 +35,8 @@ def scores(standings: Standings) -> Lines:
 
 def costs(standings: Standings) -> Lines:
     """The work of a whole run, and that to the target."""
-    target, words = value_text(standings.metric, standings.target), [word for word, _ in AXES.values()]
+    target = value_text(standings.metric, standings.target)
+    words = [word for word, _ in AXES.values()]
     lines = [["algorithm", "trials", *words, *(f"{word} to {target}" for word in words)]]
     for row in shown(standings):
         to_target = [standings.spread(standings.costs(row, axis), axis) for axis in AXES]
@@ -45,8 +46,10 @@ def costs(standings: Standings) -> Lines:
 
 def others(standings: Standings) -> Lines:
     """The other metrics by the ranking measure, and the noted values, after the last step."""
-    rows, measure = shown(standings), standings.measure
-    metrics, notes = [name for name in metric_names(rows) if name != standings.metric], note_names(rows)
+    rows = shown(standings)
+    measure = standings.measure
+    metrics = [name for name in metric_names(rows) if name != standings.metric]
+    notes = note_names(rows)
     lines = [["algorithm", *map(text.word, metrics), *notes]]
     for row in rows:
         ends = [result.points[-1] for result in row.results if not result.failure]
@@ -98,7 +101,8 @@ def settings_text(row: Standing) -> str:
 
 def caption(standings: Standings) -> str:
     """The task, the world, the budget and the measure."""
-    cell, seeds = standings.rows[0].cell, len(standings.rows[0].results)
+    cell = standings.rows[0].cell
+    seeds = len(standings.rows[0].results)
     settings, conditions = cell.settings, cell.conditions
     parts = [
         f"{settings.workers:,} simulated workers on {settings.data.name}, split {kind_of(settings.data.split)}",

@@ -69,7 +69,8 @@ class Search:
         if self._trials == 1 or (len(self._factors) == 1 and not self._space):
             return []
         for _ in keys:
-            key, self._turn = keys[self._turn % len(keys)], self._turn + 1
+            key = keys[self._turn % len(keys)]
+            self._turn = self._turn + 1
             if key is None:
                 line = [self.best._replace(factor=factor) for factor in self._factors]
             else:

@@ -19,7 +19,8 @@ COUNTS = (1, 2, 5, 10, 20, 50, 100)
 
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """The AUC by the number of steps that are averaged; the neighbour is drawn for each sender."""
-    random, rounds = evidence.random("averaging"), evidence.rounds[::-1]
+    random = evidence.random("averaging")
+    rounds = evidence.rounds[::-1]
     recipients: dict[int, int] = {}
     sums: dict[int, ObservedVector] = {}
     counts: dict[int, int] = {}
@@ -33,7 +34,8 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
                     counts[sender] = counts.get(sender, 0) + 1
         if place in COUNTS:
             trials = [evidence.fits(sender, [scaled(each, 1 / counts[sender])]) for sender, each in sums.items()]
-            case, step = f"{place} step{'s' * (place > 1)}", evidence.step_of(rounds[0])
+            case = f"{place} step{'s' * (place > 1)}"
+            step = evidence.step_of(rounds[0])
             yield from membership(trials, "averaging", case, step, evidence.random("averaging", place))
 
 

@@ -31,7 +31,8 @@ def refusal(settings: Experiment) -> str:
 
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """The AUC by the number of neighbours; they are drawn for each sender."""
-    graph, round = graph_of(evidence.settings), evidence.rounds[-1]
+    graph = graph_of(evidence.settings)
+    round = evidence.rounds[-1]
     found = evidence.seen(round)
     for count in range(1, max(map(len, found.values())) + 1):
         trials = []
@@ -41,5 +42,6 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
             weights = {at: graph.weights(vectors[at].recipients[0], round)[sender] for at in order}
             mean = functools.reduce(total, [scaled(vectors[at], weights[at] / sum(weights.values())) for at in order])
             trials.append(evidence.fits(sender, [mean]))
-        case, random = f"{count} neighbour{'s' * (count > 1)}", evidence.random("collusion", "all", count)
+        case = f"{count} neighbour{'s' * (count > 1)}"
+        random = evidence.random("collusion", "all", count)
         yield from membership(trials, "collusion", case, evidence.step_of(round), random)

@@ -32,7 +32,8 @@ def refusal(settings: Experiment) -> str:
 
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """The AUC by the distance to the nearest generated sample, and the share of copies."""
-    random, round = evidence.random("copying"), evidence.rounds[-1]
+    random = evidence.random("copying")
+    round = evidence.rounds[-1]
     trials, copied, drawn = [], [], []
     for sender, vectors in evidence.seen(round).items():
         made = generated(evidence, vectors[random.integers(len(vectors))])

@@ -82,7 +82,8 @@ class Evidence:
     def __init__(self, run: Path, overrides: Sequence[str] = (), seed: int = 0):
         if not (run / FILE).is_file():
             raise UsageError(f"{run} is not a run folder (it has no {FILE})")
-        self.settings, self.seed = degan.settings.load(run / FILE, overrides, is_start=False), seed
+        self.settings = degan.settings.load(run / FILE, overrides, is_start=False)
+        self.seed = seed
         self._files = {round: list(some) for round, some in itertools.groupby(recordings(run), lambda one: one.round)}
         if not self._files:
             raise UsageError(f"{run} has no recordings; train it with --set mode.record.every=100 (mode gossip)")
@@ -153,7 +154,9 @@ class Evidence:
         Raises:
             UsageError: there are none.
         """
-        random, known, others = self.random("samples", worker), kinds_of(self.train), kinds_of(self.test)
+        random = self.random("samples", worker)
+        known = kinds_of(self.train)
+        others = kinds_of(self.test)
         shard = random.permutation(self.shards[worker])[:MOST_MEMBERS]
         members, held_out = [], []
         for kind in np.unique(known[shard]):
@@ -235,7 +238,8 @@ def _negative_losses(
 ) -> np.ndarray:
     """The negative custom loss of each sample."""
     assert learner.custom.loss is not None, "the caller has seen one"
-    loss, is_raw = loss_of(learner.settings, learner.custom.loss), not learner.sample_shape
+    loss = loss_of(learner.settings, learner.custom.loss)
+    is_raw = not learner.sample_shape
     batches = (part.batch([index]) for part, indices in samples for index in indices)
     return np.array([-float(loss(network, on_device(one, is_raw, learner.device))) for one in batches], np.float32)
 

@@ -25,7 +25,8 @@ MOST_SAMPLES = 200
 
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """How often the true sender's shard is the best one or among the five best, and its mean rank, from 1."""
-    workers, random = evidence.settings.workers, evidence.random("linkability")
+    workers = evidence.settings.workers
+    random = evidence.random("linkability")
     shards = [SampleSubset(evidence.train, random.permutation(shard)[:MOST_SAMPLES]) for shard in evidence.shards]
     borders = np.cumsum([len(some.indices) for some in shards])[:-1]
     for case, round in evidence.newest.items():
@@ -34,7 +35,8 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
             senders += [sender] * len(vectors)
             scores = ranked(np.stack([fit_of(evidence.loaded(one), shards) for one in vectors]))
             fits += [[part.mean() for part in np.split(row, borders)] for row in scores]
-        ranks, step = ranks_of(np.array(fits), np.array(senders)), evidence.step_of(round)
+        ranks = ranks_of(np.array(fits), np.array(senders))
+        step = evidence.step_of(round)
         for top in TOPS:
             if top < workers:
                 yield Finding("linkability", case, f"top_{top}", float((ranks <= top).mean()), top / workers, step=step)

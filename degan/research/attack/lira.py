@@ -47,7 +47,8 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
 
 def shadow(evidence: Evidence, held_out: np.ndarray, number: int) -> GradientLearner:
     """A network like that of the run, trained on some of the held-out samples."""
-    learner, size = evidence.new_learner(), min(evidence.settings.data.batch_size, len(held_out))
+    learner = evidence.new_learner()
+    size = min(evidence.settings.data.batch_size, len(held_out))
     shard = Shard(evidence.test, held_out, evidence.seed, number, size)
     learner.adapt_to(shard)
     (whole,) = learner.sections("simultaneous")

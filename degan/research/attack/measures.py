@@ -84,7 +84,8 @@ def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Se
     """
     once = np.unique(ids, return_index=True)[1]
     scores, is_member = scores[once], is_member[once]
-    members, held_out = scores[is_member], np.sort(scores[~is_member])
+    members = scores[is_member]
+    held_out = np.sort(scores[~is_member])
     alarms = [int(fpr * len(held_out)) for fpr in fprs]
     return [Counts(int((members > held_out[-1 - n]).sum()), len(members), n, len(held_out)) for n in alarms]
 

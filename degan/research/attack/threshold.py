@@ -18,7 +18,9 @@ from degan.storage.runs.attacks import CONTROL, PRINCIPAL, Finding
 def attack(evidence: Evidence) -> Iterator[Finding]:
     """All senders together, each sender, each class, in the first and the last round of a step; then the control."""
     for case, round in evidence.newest.items():
-        step, random, trials = evidence.step_of(round), evidence.random(PRINCIPAL, round), evidence.trials(round)
+        step = evidence.step_of(round)
+        random = evidence.random(PRINCIPAL, round)
+        trials = evidence.trials(round)
         yield from membership(trials, PRINCIPAL, case, step, random)
         for trial in trials:
             yield from membership([trial], PRINCIPAL, case, step, random, trial.sender)
@@ -26,6 +28,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
             some = [of_label(trial, label) for trial in trials if (trial.labels == label).any()]
             if some:
                 yield Finding(PRINCIPAL, case, "auc", auc(some), 0.5, step=step, label=name)
-    round, random = evidence.rounds[-1], evidence.random(CONTROL)
+    round = evidence.rounds[-1]
+    random = evidence.random(CONTROL)
     trials = [exchanged(trial, random) for trial in evidence.trials(round)]
     yield from membership(trials, PRINCIPAL, CONTROL, evidence.step_of(round), random)

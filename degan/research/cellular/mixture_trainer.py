@@ -60,7 +60,8 @@ class Mixer:
         # A generator whose samples are not finite is excluded.
         fit = {place: found for place, key in keys.items() if (found := self._moments[key]) is not None}
         if not fit:
-            self.weights, self.score = {}, math.nan
+            self.weights = {}
+            self.score = math.nan
             return
         mean = 1 / len(fit)
         weights = normalised(np.array([self.weights.get(place, mean) for place in fit]))

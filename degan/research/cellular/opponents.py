@@ -46,7 +46,8 @@ class Rivals:
             rival: the opponent, by the names of its vectors; None for the other network of this pair.
             loss: one of `degan.training.losses`; None for that of the settings.
         """
-        pair, latents = self._pair, self._pair.draw(len(real.samples))
+        pair = self._pair
+        latents = self._pair.draw(len(real.samples))
         if network == GENERATOR:
             opponent = self._network(DISCRIMINATOR, rival)
             found = pair.backward_generator(pair.generator(latents), opponent, loss)
@@ -62,7 +63,8 @@ class Rivals:
         self, network: str, real: Batch, latents: torch.Tensor, rival: Vectors | None, loss: str | None
     ) -> float:
         """The loss of one network of this pair as it is, without a gradient; other arguments as for `duel`."""
-        is_generator, loss = network == GENERATOR, loss or self._settings.loss
+        is_generator = network == GENERATOR
+        loss = loss or self._settings.loss
         maker = self._network(GENERATOR, None if is_generator else rival)
         discriminator = self._network(DISCRIMINATOR, rival if is_generator else None)
         on_fakes = discriminator(maker(latents.to(self._device)))
@@ -88,7 +90,8 @@ class Rivals:
         Returns:
             Of the generators, float64 (generators, discriminators); of the discriminators, the same transposed.
         """
-        latents, loss = latents.to(self._device), loss or self._settings.loss
+        latents = latents.to(self._device)
+        loss = loss or self._settings.loss
         fakes = [self._network(GENERATOR, vectors)(latents) for vectors in generators]
         of_generators = np.empty((len(generators), len(discriminators)))
         of_discriminators = np.empty_like(of_generators.T)

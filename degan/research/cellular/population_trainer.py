@@ -58,7 +58,9 @@ class Bench(Gan):
 
     def __init__(self, settings: Experiment, training: Training, cell: int):
         super().__init__(settings, training)
-        self._settings, self._mode, self._cell = settings, settings.mode_as(Cellular), cell
+        self._settings = settings
+        self._mode = settings.mode_as(Cellular)
+        self._cell = cell
         self._parts = packed_parts(settings, training.learner)
         optimiser = settings.optimiser
         self.first_rates = dict(zip(ROLES, (optimiser.generator_lr, optimiser.discriminator_lr), strict=True))
@@ -125,7 +127,8 @@ class Bench(Gan):
 
     def packed(self) -> Vectors:
         """Our individuals as vectors, with their details, for `OnGraph.offer`."""
-        vectors, details = {}, []
+        vectors = {}
+        details = []
         for name, parts in self._parts.items():
             role, _, place = name.partition(".")
             one = self.own[role][int(place)]

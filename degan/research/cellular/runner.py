@@ -66,7 +66,8 @@ class CellsRunner(GraphRunner):
 
     def __init__(self, context: Context, bus: Bus):
         settings, learner = context.settings, context.learner
-        self._mode, self._cell = settings.mode_as(Cellular), bus.worker
+        self._mode = settings.mode_as(Cellular)
+        self._cell = bus.worker
         super().__init__(context, bus, grid_of(settings), offered_by(settings, learner))
         self._home, self._evaluator = context.home, context.evaluator
         assert isinstance(self.driver.gan, Bench), "the GAN of a cell is a bench"

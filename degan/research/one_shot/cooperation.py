@@ -68,13 +68,16 @@ class Cooperation:
         folder: Path,
         log: Callable[[str], None],
     ):
-        self._bus, self._me, self._workers = bus, bus.worker, [one for one in workers if one != bus.worker]
+        self._bus = bus
+        self._me = bus.worker
+        self._workers = [one for one in workers if one != bus.worker]
         self._shape, self._classes, self._folder, self._log = shape, classes, folder, log
         # The last known incarnations: what a worker has made can be read after its end.
         self._incarnations: dict[int, str] = {}
         self._given: list[int] = []
         # The seconds of this student's last batch, and the batches of peers that cannot be used.
-        self._made_s, self._refused = 0.0, set[tuple[int, int]]()
+        self._made_s = 0.0
+        self._refused = set[tuple[int, int]]()
         folder.mkdir(parents=True, exist_ok=True)
         for path in sorted(folder.glob("*.batch")):
             self._put(int(path.stem), path.read_bytes())

@@ -65,7 +65,9 @@ class _Watched(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, layer: nn.BatchNorm2d) -> tuple[torch.Tensor, ...]:
-        maps, ctx.layer, ctx.count = inputs.flatten(2), layer, inputs.numel() // inputs.shape[1]
+        maps = inputs.flatten(2)
+        ctx.layer = layer
+        ctx.count = inputs.numel() // inputs.shape[1]
         mean = maps.mean(dim=2, dtype=torch.float32).mean(dim=0)
         norm = torch.linalg.vector_norm(maps, dim=2, dtype=torch.float32).norm(dim=0)
         ctx.save_for_backward(inputs, mean)
@@ -116,5 +118,6 @@ class KeptStatistics:
 
     def take(self) -> torch.Tensor:
         """The distances of the last forward pass, added up; 0 for a network without such layers."""
-        found, self._found = self._found, []
+        found = self._found
+        self._found = []
         return torch.stack(found).sum() if found else torch.zeros(())

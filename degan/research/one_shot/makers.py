@@ -111,14 +111,16 @@ class Inverter:
         Args:
             student: in evaluation mode, without gradients of its weights.
         """
-        began, first = time.perf_counter(), self._teachers[number % len(self._teachers)]
+        began = time.perf_counter()
+        first = self._teachers[number % len(self._teachers)]
         starts, shifts, choosing = (
             torch.Generator().manual_seed(spawn_seed(self._seed, purpose, number))
             for purpose in ("starts", "shifts", "critics")
         )
         heads = first.classes if isinstance(self._who, Cycle) and self._who.mask else self._known
         rival = fused(student) if self._by.compete else student
-        updates, from_latents = self._recipe.updates, 0
+        updates = self._recipe.updates
+        from_latents = 0
         if self._by.start == "generator" and first.generator is not None:
             # A quarter of the updates is for the latents, which have far fewer values.
             from_latents = updates // 4
@@ -151,7 +153,8 @@ class Inverter:
         Returns:
             The variables of the lowest loss (or the last ones), and the loss. Images include the jitter of that update.
         """
-        variables, is_image = start.clone().requires_grad_(True), start.dim() == 4
+        variables = start.clone().requires_grad_(True)
+        is_image = start.dim() == 4
         optimiser = torch.optim.Adam([variables], lr=self._recipe.lr, betas=BETAS)
         # A new scale for each batch, which must depend on its number alone.
         scaler = grad_scaler(start.device, self._dtype)
@@ -181,7 +184,9 @@ class Inverter:
 
     def _loss(self, task: _Task, values: torch.Tensor) -> torch.Tensor:
         """The loss of normalised images: the mean over the teachers that judge, and the terms of the images."""
-        recipe, images, heads = self._recipe, self._scale.image(values), task.heads
+        recipe = self._recipe
+        images = self._scale.image(values)
+        heads = task.heads
         total: torch.Tensor = recipe.tv * variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
         answers = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
         critics = self._critics(task)
@@ -224,7 +229,9 @@ class GanSampler:
     moments = None
 
     def __init__(self, mode: OneShot, teachers: Sequence[Teacher], seed: int):
-        self._teachers, self._seed, self._size = list(teachers), seed, mode.student.batch
+        self._teachers = list(teachers)
+        self._seed = seed
+        self._size = mode.student.batch
 
     @torch.no_grad()
     def make(self, number: int, student: nn.Module) -> SyntheticBatch:

@@ -49,7 +49,8 @@ class ImagePool:
     """
 
     def __init__(self, folder: Path, batch_size: int, shape: tuple[int, ...], classes: int):
-        self.folder, self._size = folder / FOLDER, batch_size
+        self.folder = folder / FOLDER
+        self._size = batch_size
         self._parts = {
             "images.u8": (np.uint8, shape),
             "labels.i2": (np.int16, ()),
@@ -109,7 +110,8 @@ class ImagePool:
             columns: images of a class, where there are not more teachers.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
-        labels, teachers = np.array(self._part("labels.i2")), np.unique(makers)
+        labels = np.array(self._part("labels.i2"))
+        teachers = np.unique(makers)
         each = max(1, columns // len(teachers))
         chosen = np.full((self._classes, len(teachers), each), -1)
         for label, row in enumerate(chosen):

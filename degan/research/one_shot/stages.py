@@ -80,13 +80,15 @@ class Stages:
         is_leaving: Callable[[], bool] = lambda: False,
         others: Cooperation | None = None,
     ):
-        self._settings, self._mode = settings, settings.mode_as(OneShot)
+        self._settings = settings
+        self._mode = settings.mode_as(OneShot)
         self._rules = self._mode.student
         self._home, self._evaluator, self._device = home, evaluator, device
         self._log, self._tell, self._is_leaving, self._others = log, tell, is_leaving, others
         self._teachers = [Teacher(settings, bundle, shape, device) for bundle in bundles]
         self._ensemble = TeacherEnsemble(self._teachers, self._rules.ensemble)
-        classes, own = len(bundles[0].counts), own if self._rules.own_data else None
+        classes = len(bundles[0].counts)
+        own = own if self._rules.own_data else None
         self._classes = classes
         self._check_weights(classes, own)
         self._pool = ImagePool(home, self._rules.batch, shape, classes)
@@ -122,7 +124,8 @@ class Stages:
                 f"{home / BUNDLES} has no bundle; the worker writes them when its teacher finishes training"
             )
         weights, rest = parts_of(learner, pair_of(settings, learner, workers[0]))
-        sizes, shape = weights | rest, learner.sample_shape
+        sizes = weights | rest
+        shape = learner.sample_shape
         found = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
         return cls(settings, home, found, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
 

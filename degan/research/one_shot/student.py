@@ -66,7 +66,9 @@ class Student:
         own: Shard | None,
         device: torch.device,
     ):
-        self.folder, self._settings, self._rules = folder / FOLDER, settings, settings.mode_as(OneShot).student
+        self.folder = folder / FOLDER
+        self._settings = settings
+        self._rules = settings.mode_as(OneShot).student
         self._own, self._device = own, device
         with seeded(spawn_seed(settings.seed, "student")):
             self.network = classifiers.build(settings.classifying, shape, classes).to(device)
@@ -86,7 +88,8 @@ class Student:
 
     def train(self, pool: ImagePool, ensemble: TeacherEnsemble) -> dict[str, Any]:
         """Train an epoch on the pool, and save; returns the metrics. Raises OSError: a full disk."""
-        rules, began = self._rules, time.perf_counter()
+        rules = self._rules
+        began = time.perf_counter()
         random = np.random.default_rng(spawn_seed(self._settings.seed, "epoch", self.epoch))
         rate = rules.lr * 0.1 ** sum(self.epoch >= drop for drop in rules.drops)
         for group in self._optimiser.param_groups:

@@ -45,7 +45,8 @@ class Teacher:
     """
 
     def __init__(self, settings: Experiment, bundle: Bundle, sample_shape: tuple[int, ...], device: torch.device):
-        self.worker, self.counts = bundle.worker, torch.tensor(bundle.counts, dtype=torch.float32, device=device)
+        self.worker = bundle.worker
+        self.counts = torch.tensor(bundle.counts, dtype=torch.float32, device=device)
         self.classes = self.counts.nonzero().flatten()
         self.accuracy = bundle.accuracy
         self.dtype = dtype_of(settings.optimiser, device)
@@ -115,7 +116,8 @@ class TeacherEnsemble:
         with torch.no_grad():
             found = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
         given = torch.zeros(len(self.teachers), device=images.device, requires_grad=True)
-        optimiser, first = torch.optim.Adam([given], lr=0.1), self.weights
+        optimiser = torch.optim.Adam([given], lr=0.1)
+        first = self.weights
         for _ in range(steps):
             optimiser.zero_grad()
             weights = first * given.exp()[:, None]

@@ -31,7 +31,8 @@ def least_rounds(settings: Experiment) -> int:
 
 def keep_rounds(settings: Experiment, round_bytes: int) -> int:
     """The rounds that an outbox keeps: those for the bound, and those since a checkpoint for replay if they fit."""
-    mode, every = settings.mode_as(PartialExchange), settings.checkpoint_every
+    mode = settings.mode_as(PartialExchange)
+    every = settings.checkpoint_every
     needed = least_rounds(settings)
     replay = every + needed if every else 0
     budget_bytes = settings.bus.replay_bytes
@@ -54,7 +55,8 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
 
 
 def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
-    mode, run = settings.mode_as(PartialExchange), settings.run
+    mode = settings.mode_as(PartialExchange)
+    run = settings.run
     round_bytes = sum(payloads_of(layout.largest.size, layout.codec))
     return Options(
         **limits(settings),

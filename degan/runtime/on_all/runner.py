@@ -129,7 +129,8 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
             if start.step:
                 arrays, values = load(start.step)
                 self._exchange.load_state(arrays, values)
-                self._shown, self._own = self._learner.statistics(), arrays.get(OWN_STATISTICS)
+                self._shown = self._learner.statistics()
+                self._own = arrays.get(OWN_STATISTICS)
             last = self._exchange.start(start, start.step)
         self.meeting.check()
         self.driver.start(arrays)

@@ -119,8 +119,10 @@ class Bundles:
 
     def __init__(self, context: Context, layout: BundleLayout, record: dict[str, Any]):
         self._context, self._layout, self._record = context, layout, record
-        self._mode, self._log = context.settings.mode_as(AtTheEnd), context.log
-        self.counts, self.wait_s = Counter[str](), 0.0
+        self._mode = context.settings.mode_as(AtTheEnd)
+        self._log = context.log
+        self.counts = Counter[str]()
+        self.wait_s = 0.0
 
     @property
     def is_kept(self) -> bool:
@@ -174,7 +176,9 @@ class Bundles:
 
     def publish(self, bus: Bus) -> None:
         """Write our bundle to our node."""
-        own, context, settings = self.own(), self._context, self._context.settings
+        own = self.own()
+        context = self._context
+        settings = self._context.settings
         is_site = settings.security.study is not None
         form = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
         facts = own.facts
@@ -215,10 +219,15 @@ class Bundles:
             UsageError: too few have arrived in time.
             StopRequestedError: a site is asked to end, whose own networks must not pass for the study's result.
         """
-        began, me, workers = time.monotonic(), self._context.worker, self._context.settings.workers
-        missing, refused = set(range(workers)) - {me}, dict[int, str]()
-        doubted, gone_since = set[int](), dict[int, float]()
-        enough, lease_s = math.ceil(self._mode.quorum * workers), self._context.settings.bus.lease_s
+        began = time.monotonic()
+        me = self._context.worker
+        workers = self._context.settings.workers
+        missing = set(range(workers)) - {me}
+        refused = dict[int, str]()
+        doubted = set[int]()
+        gone_since = dict[int, float]()
+        enough = math.ceil(self._mode.quorum * workers)
+        lease_s = self._context.settings.bus.lease_s
         while missing:
             _look(bus, missing, incarnations, gone_since)
             incarnations.update(self._marks(bus))
@@ -239,7 +248,8 @@ class Bundles:
                     self.counts[error.reason] += 1
                     self._log(f"the bundle of worker {peer} is left out: {error}")
                 missing.discard(peer)
-            now, there = time.monotonic(), workers - len(missing)
+            now = time.monotonic()
+            there = workers - len(missing)
             is_over = now - began >= self._mode.deadline_s
             are_gone = all(now - gone_since.get(peer, now) > lease_s for peer in missing)
             if (is_over or are_gone) and there >= enough:
@@ -265,7 +275,8 @@ class Bundles:
 
     def _take(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
         """The bundle of a worker; None while it is not there. Raises BusError, MessageError, BundleError."""
-        found, context = fetch_state(bus, self._on_board, peer, Sought(incarnation, 0, None, BOARD)), self._context
+        found = fetch_state(bus, self._on_board, peer, Sought(incarnation, 0, None, BOARD))
+        context = self._context
         if found is None:
             return None
         return Bundle.checked(peer, *found, self._layout.sizes, _classes(context), _channels(context))

@@ -49,7 +49,9 @@ class Distillation:
 
     def _stages(self) -> Stages:
         worker, settings = self._context, self._context.settings
-        mode, learner, evaluator = settings.mode_as(OneShot), worker.learner, worker.evaluator
+        mode = settings.mode_as(OneShot)
+        learner = worker.learner
+        evaluator = worker.evaluator
         assert isinstance(evaluator, TaskEvaluator), "a teacher is a classifier"
         assert worker.home is not None, "a worker has a folder"
         others = None
@@ -87,7 +89,8 @@ class OneShotRunner(EndRunner):
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Needs:
         """A worker's bundle, and the images that it makes for the other students."""
-        needed, mode = super().needs(settings, learner, rehearsal), settings.mode_as(OneShot)
+        needed = super().needs(settings, learner, rehearsal)
+        mode = settings.mode_as(OneShot)
         image_bytes = KEPT * mode.student.batch * math.prod(learner.sample_shape) if mode.cooperate else 0
         return dataclasses.replace(needed, state_bytes=needed.state_bytes + image_bytes)
 

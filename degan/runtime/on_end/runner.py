@@ -66,7 +66,8 @@ class EndRunner(AloneRunner):
 
     @classmethod
     def open(cls, context: Context) -> EndRunner:
-        rehearsal, record = rehearse(context.settings, context.learner), record_of(context)
+        rehearsal = rehearse(context.settings, context.learner)
+        record = record_of(context)
         try:
             bus = connect(context)
         except UnreachableError as error:
@@ -140,7 +141,8 @@ class EndRunner(AloneRunner):
 
     def give(self) -> dict[str, np.ndarray]:
         """The vectors for the others. Raises UsageError: they differ from those of the rehearsal."""
-        name, vectors = self._settings.mode.algorithm, self.driver.give()
+        name = self._settings.mode.algorithm
+        vectors = self.driver.give()
         if (sizes := returned(name, "give", vectors)) != self.rehearsal.given:
             raise UsageError(f"{name}.give: returned {self.rehearsal.given} at first, and now {sizes}")
         return {**vectors}

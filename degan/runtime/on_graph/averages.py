@@ -114,7 +114,9 @@ class Averages:
         is_hidden = has_noise and MODEL not in found.given
         self.given = [name for name in learner.sizes if not (is_hidden or has_noise and is_moment(name))]
         self._is_direct = is_direct(settings, found)
-        self.rounds, self.round, self.keeps_own = mode.averaging_rounds, 0, False
+        self.rounds = mode.averaging_rounds
+        self.round = 0
+        self.keeps_own = False
         seed = spawn_seed(settings.seed, "dropout")
         self._churn = Churn(settings.workers, mode.dropout.rate, mode.dropout.correlation, seed)
         self._gap = gap
@@ -131,7 +133,8 @@ class Averages:
         return layout_of(self._channels, fingerprint)
 
     def begin(self, states: Boards, round: int, saved: Mapping[str, np.ndarray]) -> None:
-        self._states, self.round = self._balance.begin(states, round, saved), round
+        self._states = self._balance.begin(states, round, saved)
+        self.round = round
         weights = self._learner.parameters((0, self._learner.size))
         for name, channel in self._channels.items():
             nothing = channel.parts(np.zeros(self._found.given[name], np.float32)).values
@@ -178,7 +181,8 @@ class Averages:
 
     def _averaged(self, step: int, index: int, own: dict[str, Parts]) -> Received:
         """The rounds of one exchange."""
-        previous, weight = own, 1.0
+        previous = own
+        weight = 1.0
         for turn in range(self._mode.averaging_rounds):
             self.round += 1
             own, public = self._post(step, index, own)
@@ -257,7 +261,8 @@ class Averages:
 
         def mean(name: str) -> np.ndarray:
             of_name = {worker: read[worker][name] for worker in taken.states}
-            channel, part = self._channels[name], taken._replace(vectors=of_name)
+            channel = self._channels[name]
+            part = taken._replace(vectors=of_name)
             return channel.mean(self._states, part, own[name], public[name], self._me).joined()
 
         return Received(taken.weights, self._ages(taken), vectors, mean)

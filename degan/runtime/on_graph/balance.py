@@ -65,7 +65,9 @@ class Balance:
         self._has_fault = round > 0
         if SAVED in saved:
             even, odd, has_fault, *missing = saved[SAVED].tolist()
-            self._repairs, self._has_fault, self._missing = [even, odd], bool(has_fault), set(missing)
+            self._repairs = [even, odd]
+            self._has_fault = bool(has_fault)
+            self._missing = set(missing)
             self._is_used = True
         return self
 

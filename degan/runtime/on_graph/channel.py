@@ -91,7 +91,8 @@ class Channel:
         if not is_carrier(name):
             self._sharing = sharing.build(mode.share, self._border, codec, seed, worker)
         elif isinstance(mode.noise, NoNoise) and mode.averaging_rounds == 1:
-            self._sharing, attack = sharing.Full(size, codec), None
+            self._sharing = sharing.Full(size, codec)
+            attack = None
         else:
             raise UsageError(
                 f"{mode.algorithm} sends the integers {name.partition(':')[0]}, which take no noise and no averaging; "

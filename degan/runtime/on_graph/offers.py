@@ -114,7 +114,8 @@ def kept_versions(graph: Graph, slack: int | None) -> int:
 
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
     """The requirements of a worker: its vectors in the versions that stay readable, and the state for one joiner."""
-    mode, parcels = graph_mode(settings), parcels_of(learner, found.given)
+    mode = graph_mode(settings)
+    parcels = parcels_of(learner, found.given)
     codecs = codecs_of(settings, parcels)
     all_bytes = sum(sum(payloads_of(size, codecs[name])) for name in parcels for size in parcels[name].values())
     offer_bytes = 4 * (len(parcels) + found.given.get(DETAILS, 0))
@@ -153,12 +154,15 @@ class Offers:
         check: Callable[[Numbers], Any] = lambda details: None,
         is_alone: bool = False,
     ):
-        self._slack, self._fingerprint = graph_mode(settings).slack, bytes(8)
+        self._slack = graph_mode(settings).slack
+        self._fingerprint = bytes(8)
         self._graph, self._bus, self._me = graph, bus, bus.worker
         self._learner, self._attack, self._check, self._is_alone = learner, attack, check, is_alone
-        self._sizes, self._all = parcels_of(learner, found.given), found.given
+        self._sizes = parcels_of(learner, found.given)
+        self._all = found.given
         self._codecs = codecs_of(settings, self._sizes)
-        self.given, self.round = list(learner.sizes), 0
+        self.given = list(learner.sizes)
+        self.round = 0
         self._has_begun = False
         # Our own vectors as they were offered, and the round in which each had changed.
         self._written: dict[str, np.ndarray] = {}
@@ -238,7 +242,8 @@ class Offers:
 
     def _split(self, values: np.ndarray) -> tuple[dict[str, int], Numbers]:
         """The versions in a state, and the `details`. Raises ValueError, OverflowError: they are invalid."""
-        numbers, details = values[: len(self._sizes)].tolist(), values[len(self._sizes) :].copy()
+        numbers = values[: len(self._sizes)].tolist()
+        details = values[len(self._sizes) :].copy()
         versions = {name: int(number) for name, number in zip(self._sizes, numbers, strict=True)}
         if not all(0 <= version < EXACT for version in versions.values()) or not is_finite(details):
             raise ValueError("missing or invalid versions")

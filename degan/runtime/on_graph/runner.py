@@ -151,7 +151,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     @classmethod
     def open(cls, context: Context) -> GraphRunner:
         settings, worker = context.settings, context.worker
-        graph, found = graph_of(settings), rehearse(settings, context.learner)
+        graph = graph_of(settings)
+        found = rehearse(settings, context.learner)
         received_bytes = 4 * sum(found.given.values()) * len(graph.neighbours(worker, 1))
         recorder = recorder_of(settings, worker, context.home, received_bytes, context.log, found.exchanges)
         if recorder is not None and MODEL not in found.given:
@@ -171,7 +172,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     @classmethod
     def check(cls, settings: Experiment) -> None:
         """Refuse a graph that does not exist or has too few edges, and a package that is missing."""
-        graph, least = graph_of(settings), settings.bus.min_peers
+        graph = graph_of(settings)
+        least = settings.bus.min_peers
         for worker in range(settings.workers):
             if least and (peers := len(graph.ever(worker))) < least:
                 raise UsageError(
@@ -197,7 +199,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     def describe(self) -> str:
         """The graph and this worker's place on it, for the log."""
-        graph, kind = self.graph, kind_of(self._settings.mode_as(Gossip).graph)
+        graph = self.graph
+        kind = kind_of(self._settings.mode_as(Gossip).graph)
         begun = f"{self._learner.size:,} values; graph {kind}"
         near = f"neighbours {', '.join(map(str, graph.neighbours(self._me, 1))) or 'none'}"
         if graph.is_large:
@@ -283,7 +286,9 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         """As `OnGraph.exchange`."""
         if self._exchanges == self.rehearsal.exchanges:
             raise ValueError(f"one exchange more than the {self.rehearsal.exchanges} of the first step")
-        began, step, index = time.monotonic(), self.driver.algorithm.t, self._exchanges
+        began = time.monotonic()
+        step = self.driver.algorithm.t
+        index = self._exchanges
         if each is None:
             received = self.way.exchange(step, index, None, self._checked(vectors))
         else:

@@ -90,11 +90,13 @@ class PlainAggregator(Aggregator):
 
     def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
         super().__init__()
-        self._mode, self._found = in_rounds(aggregation.settings.mode), aggregation.found
+        self._mode = in_rounds(aggregation.settings.mode)
+        self._found = aggregation.found
         self._screen, self._choices = aggregation.screen, aggregation.choices
         self._buffers, self._log = aggregation.buffers, aggregation.log
         self._has_scale = has_scale(aggregation.settings, aggregation.found)
-        self._shared, self._quorum = shared, quorum(self._mode.quorum, asked)
+        self._shared = shared
+        self._quorum = quorum(self._mode.quorum, asked)
         self._answers: dict[int, Received] = {}
         self._weights: dict[int, float] = {}
 

@@ -60,7 +60,8 @@ def _wanted_swap(settings: Experiment) -> str:
 
 def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     """The vectors on the wire: number of values and codec by kind. Raises UsageError: no network of that name swaps."""
-    mode, swapped = in_rounds(settings.mode), swapped_of(settings, learner)
+    mode = in_rounds(settings.mode)
+    swapped = swapped_of(settings, learner)
     if settings.privacy.has_secure_sum:
         kinds = {MASKED: (fixed_point_of(settings, learner, found).size, build_codec("raw"))}
     else:
@@ -77,7 +78,8 @@ def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
 
 def states_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     """The vectors of a leader's states: number of values and codec by name."""
-    codec, raw = in_rounds(settings.mode).codec, build_codec("raw")
+    codec = in_rounds(settings.mode).codec
+    raw = build_codec("raw")
     # The shared vectors are exact where only the workers that may lead read them, which is rare.
     states = {MODEL: (sum(found.given.values()), raw if found.asked else codec_for(codec, found.given))}
     if average := names.size_of(learner.sizes, names.of_average(learner.sizes)):

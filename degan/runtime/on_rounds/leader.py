@@ -106,7 +106,8 @@ class Leader:
         if self._are_too_few(live):
             self._withdraw(step)
         cohort = self._choose(live)
-        deadline_s, began = self._rounds.deadline.seconds, time.monotonic()
+        deadline_s = self._rounds.deadline.seconds
+        began = time.monotonic()
         self._open_round(step)
         fields = common | {
             "cohort": cohort,
@@ -141,7 +142,8 @@ class Leader:
         if own is not None and round.is_swap:
             self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
 
-        aggregator, awaited = self._aggregation.begin(self._shared.model, len(round.cohort)), self._awaited(round)
+        aggregator = self._aggregation.begin(self._shared.model, len(round.cohort))
+        awaited = self._awaited(round)
         if own is not None:
             aggregator.add(Received("result", self._me, "", round.step, values=own))
         answered = self._rounds.gather(awaited, aggregator.add)
@@ -237,7 +239,8 @@ class Leader:
 
     def _discard(self, step: int) -> None:
         """Drop the round of a worker that no longer leads."""
-        peers, needed = len(self._rounds.roster.reached(0)), self._link.settings.bus.min_peers
+        peers = len(self._rounds.roster.reached(0))
+        needed = self._link.settings.bus.min_peers
         if peers >= needed:
             why = f"worker {self._rounds.leader()} has taken over the lead; this worker's round is discarded"
         else:

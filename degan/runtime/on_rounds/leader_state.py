@@ -88,7 +88,9 @@ class LeaderState:
 
     def follow(self, sender: int, received: Received) -> None:
         """Another worker leads this round."""
-        self.leader, self.own_term, self.answered = sender, term_of(received), None
+        self.leader = sender
+        self.own_term = term_of(received)
+        self.answered = None
         self._has_discarded = False
 
     def adopt(self, fields: Mapping[str, Any]) -> None:
@@ -110,7 +112,8 @@ class LeaderState:
             raise MessageError("malformed", f"round {message.round} names a worker twice")
         # Checked here, because a successor relies on both.
         version_of(message), whole(message.fields, "steps")
-        self.asked, self.newest = len(cohort), message
+        self.asked = len(cohort)
+        self.newest = message
         if sampled is not None:
             try:
                 self._choices.load_plain(sampled)
@@ -142,7 +145,8 @@ class LeaderState:
 
     def tell_left_out(self) -> dict[str, Any]:
         """The field that names the workers whose answer was left out; once."""
-        workers, self._left_out = self._left_out, []
+        workers = self._left_out
+        self._left_out = []
         return {"left_out": workers} if workers else {}
 
     def note_asked(self, cohort: list[int]) -> None:

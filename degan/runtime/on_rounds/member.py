@@ -43,11 +43,13 @@ class Member:
         self._shared, self._swaps, self._state = shared, swaps, state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
         self._sends_losses = outgoing.is_sent(link.settings, "losses")
-        self._has_scale, self._attack = has_scale(link.settings, link.rehearsal), attack
+        self._has_scale = has_scale(link.settings, link.rehearsal)
+        self._attack = attack
 
     def follow(self, sender: int, received: Received, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Do this worker's part in a round that another worker has announced; returns the losses."""
-        step, asked = received.round, None
+        step = received.round
+        asked = None
         self._driver.begin(step, next_batch)
         self._shared.receipts.settle(received.fields)
         try:
@@ -78,7 +80,8 @@ class Member:
 
     def _take_part(self, sender: int, received: Received, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Answer a leader, and then pass a network on if the leader asks for that; returns the losses."""
-        step, incarnations = received.round, self._rounds.roster.incarnations()
+        step = received.round
+        incarnations = self._rounds.roster.incarnations()
         answer, losses = self.answer(asked)
         extras = answer_extras(received, losses if self._sends_losses else {})
         if self._has_scale:

@@ -138,7 +138,8 @@ def join(
     until_s = time.monotonic() + patience_s
 
     def is_left_alone() -> bool:
-        live, now = roster.live(), roster.incarnations()
+        live = roster.live()
+        now = roster.incarnations()
         return any(peer in live for peer in start.incarnations) and all(
             peer not in live or now[peer] != incarnation for peer, incarnation in start.incarnations.items()
         )

@@ -108,7 +108,8 @@ class RoundsRunner(PeerRunner[Rounds]):
     def __init__(self, context: Context, bus: Bus, found: Rehearsal | None = None):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
-        mode, found = in_rounds(settings.mode), found or rehearse(settings, learner)
+        mode = in_rounds(settings.mode)
+        found = found or rehearse(settings, learner)
         sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
         peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
         keyring = None
@@ -170,7 +171,8 @@ class RoundsRunner(PeerRunner[Rounds]):
             leaders_of(settings),
             Options(**limits(settings)),
         )
-        kinds, states = kinds_of(settings, learner, found), states_of(settings, learner, found)
+        kinds = kinds_of(settings, learner, found)
+        states = states_of(settings, learner, found)
         is_secure = settings.privacy.has_secure_sum
         maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
@@ -236,7 +238,8 @@ class RoundsRunner(PeerRunner[Rounds]):
             log=self._log,
         )
         if received and self._is_awaited(received):
-            step, received = step - 1, None
+            step = step - 1
+            received = None
         self._state.note_joined(step)
         self._rounds.note_caught_up(step)
         self.meeting.lease.joined(step)

@@ -246,7 +246,8 @@ def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: M
         raise ValueError(f"no sign {sign!r}; divergent_less or as_released")
     everyone = _table(sorted(histograms), histograms).sum(axis=0)
     rows = _table(workers, histograms)
-    sizes, total = rows.sum(axis=1), max(int(everyone.sum()), 1)
+    sizes = rows.sum(axis=1)
+    total = max(int(everyone.sum()), 1)
     per_row = np.maximum(sizes, 1).astype(np.float64)[:, None]  # a worker without samples has a share of 0 in all
     shares = rows / per_row  # (workers, classes)
     # A class of one worker is in the global histogram. Only 0 log 0 = 0 needs care; a ratio of 1 gives it.
@@ -319,7 +320,9 @@ class Choices:
     """
 
     def __init__(self, settings: Experiment, peer_infos: dict[int, dict[str, Any]]):
-        self._settings, self._mode, self._peer_infos = settings, in_rounds(settings.mode), peer_infos
+        self._settings = settings
+        self._mode = in_rounds(settings.mode)
+        self._peer_infos = peer_infos
         self.sampled: BalancedState | None = None
         self.has_all = self._mode.cohort is None and self._mode.fraction == 1
 

@@ -53,7 +53,8 @@ class HeldVectors:
     """
 
     def __init__(self, settings: Experiment, found: Rehearsal, training: Training):
-        self._mode, self._name = in_rounds(settings.mode), settings.mode.algorithm
+        self._mode = in_rounds(settings.mode)
+        self._name = settings.mode.algorithm
         self._found, self._training, self._learner = found, training, training.learner
         sizes = self._learner.sizes
         self._codec = states_of(settings, self._learner, found)[MODEL][1]
@@ -174,11 +175,13 @@ class SharedVectors(HeldVectors):
     def __init__(self, link: Link, training: Training):
         super().__init__(link.settings, link.rehearsal, training)
         self._standby, self._may_lead = link.mode.standby, link.may_lead
-        self._rounds, self._recall = link.rounds, Recall(link.rounds, link.log)
+        self._rounds = link.rounds
+        self._recall = Recall(link.rounds, link.log)
         self._predicted, self._log = link.predicted, link.log
         sizes = self._learner.sizes
         self._bytes = {name: link.layout.on_boards.payload_bytes(name) for name in link.layout.states}
-        self._average_names, self._moment_names = names.of_average(sizes), moments_of(self._learner, self._found)
+        self._average_names = names.of_average(sizes)
+        self._moment_names = moments_of(self._learner, self._found)
         # With any vector of a network come its counters.
         statistics = [name for name in sizes if name.endswith(names.BUFFERS)]
         self._state_names = [*statistics, *self._average_names, *self._moment_names]
@@ -251,7 +254,8 @@ class SharedVectors(HeldVectors):
 
     def read(self, received: Received) -> None:
         """Read and adopt the shared vectors of an announcement. Raises one of `MISSED`."""
-        version, is_start = version_of(received), received.kind == "round_start"
+        version = version_of(received)
+        is_start = received.kind == "round_start"
         if not is_start:
             self.receipts.settle(received.fields)
         if self._holds(received) and (is_start or self.is_apart):
@@ -317,7 +321,8 @@ class SharedVectors(HeldVectors):
 
     def _read_state(self, received: Received, board: str, round: int) -> None:
         """The inverse of `_post_state`. Raises one of `MISSED`."""
-        version, steps = version_of(received), whole(received.fields, "steps")
+        version = version_of(received)
+        steps = whole(received.fields, "steps")
         wanted = [name for name in (MODEL, SMOOTH) if name in self._bytes]
         vectors, extras = self._look_up(received, board, round, wanted)
         counts = counters(extras, self._learner.state(self._state_names)[1], f"the model of worker {received.sender}")
@@ -325,8 +330,11 @@ class SharedVectors(HeldVectors):
             vectors |= self._look_up(received, f"{board}.{MOMENTS}", round, [MOMENTS])[0]
         self._predicted.add(received_bytes=sum(self._bytes[name] for name in vectors))
         self._rounds.reuse([self.model])
-        self.model, self.version, self.steps = vectors[MODEL], version, steps
-        found, sizes = Vectors(), self._learner.sizes
+        self.model = vectors[MODEL]
+        self.version = version
+        self.steps = steps
+        found = Vectors()
+        sizes = self._learner.sizes
         if SMOOTH in vectors:
             found |= names.split(vectors[SMOOTH], sizes, self._average_names)
         if MOMENTS in vectors:

@@ -192,7 +192,8 @@ class Swaps:
             but: workers that do not train.
         """
         random = np.random.default_rng(spawn_seed(self._seed, "join", self._me, round))
-        until_s, asked = time.monotonic() + patience_s, set(but)
+        until_s = time.monotonic() + patience_s
+        asked = set(but)
         while time.monotonic() < until_s:
             givers = sorted(set(self._roster.members()) - asked)
             if not givers:

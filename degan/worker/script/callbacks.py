@@ -45,7 +45,10 @@ class _Passes:
     def __init__(self, name: str, samples: int | None, steps: int | None, keep: Sequence[Any]):
         if steps is not None and (type(steps) is not int or steps < 1):
             raise UsageError(f"{name}: steps={steps!r}; expected a number of optimiser steps, 1 or more")
-        self._name, self._samples, self.steps, self._keep = name, samples, steps, list(keep)
+        self._name = name
+        self._samples = samples
+        self.steps = steps
+        self._keep = list(keep)
         self._loop: rounds.Rounds | None = None
         self._final: dict[str, Any] | None = None
         self._ended_at_step = -1
@@ -203,7 +206,9 @@ class _HuggingFace:
         self._passes = passes
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        passes, loader, optimiser = self._passes, parts["train_dataloader"], parts["optimizer"]
+        passes = self._passes
+        loader = parts["train_dataloader"]
+        optimiser = parts["optimizer"]
         if args.fsdp or args.deepspeed:
             raise passes.refuse("fsdp and deepspeed shard the model; leave them out")
         if args.load_best_model_at_end:

@@ -92,7 +92,8 @@ class FileGuard:
     """Protects the files outside `folder` that are older than this object."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._began_s = folder.resolve(), time.time()
+        self._folder = folder.resolve()
+        self._began_s = time.time()
         caches = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
         # Libraries replace the files of their caches.
         self._free = (
@@ -185,7 +186,8 @@ def main(argv: list[str]) -> None:
     os.dup2(file, sys.stderr.fileno())
 
     FileGuard(Path.cwd()).install()
-    sys.argv, sys.path[0] = argv, str(Path(argv[0]).parent)
+    sys.argv = argv
+    sys.path[0] = str(Path(argv[0]).parent)
     try:
         runpy.run_path(argv[0], run_name="__main__")
     finally:

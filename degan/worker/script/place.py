@@ -30,7 +30,8 @@ class RoundsCall:
     """
 
     def __init__(self, model: object):
-        self._frames, self._model = traceback.extract_stack(), model
+        self._frames = traceback.extract_stack()
+        self._model = model
         frame: FrameType | None = sys._getframe()
         while frame is not None and not is_authors(frame.f_code.co_filename):
             frame = frame.f_back
@@ -56,7 +57,8 @@ class RoundsCall:
         Raises:
             UsageError: names a variable, or an entry of the dict.
         """
-        now, entries = self._variables(), self._entries()
+        now = self._variables()
+        entries = self._entries()
         replaced = [f"the network {name!r}" for name, one in self._given.items() if entries.get(name) is not one]
         for network in self._networks:
             names = [name for name, one in self._held.items() if one is network]

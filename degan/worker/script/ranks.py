@@ -42,7 +42,8 @@ class Ranks:
         has_group = dist.is_available() and dist.is_initialized()
         if not has_group and environment.is_under_torchrun() and os.environ.get("WORLD_SIZE", "1") != "1":
             raise UsageError("several ranks run this script; call torch.distributed.init_process_group before the loop")
-        self.rank, self.count = rank(), dist.get_world_size() if has_group else 1
+        self.rank = rank()
+        self.count = dist.get_world_size() if has_group else 1
         timeout = datetime.timedelta(seconds=LONGEST_PASS_S)
         self._group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
 

@@ -54,7 +54,8 @@ class Rounds:
 
     def __init__(self, networks: dict[str, nn.Module], total: int):
         self.networks, self._total = networks, total
-        self.index, self.rank = 0, ranks.rank()
+        self.index = 0
+        self.rank = ranks.rank()
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
         self._figures: dict[str, float] = {}
         self.evidence = ScoreTracker(networks)
@@ -81,7 +82,8 @@ class Rounds:
         self.end()
         if not self._is_ready and not self.is_finished and not self._has_left:
             self._advance(has_trained=False)
-        self.is_open, self._is_ready = self._is_ready, False
+        self.is_open = self._is_ready
+        self._is_ready = False
         self.evidence.next_pass()
         return self.index if self.is_open else None
 
@@ -133,7 +135,9 @@ class WorkerRounds(Rounds):
     """
 
     def __init__(self, networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any, call: RoundsCall):
-        self.site, self._ranks, self._call = site.current(), ranks.Ranks(), call
+        self.site = site.current()
+        self._ranks = ranks.Ranks()
+        self._call = call
         if (self.site is None) == (self._ranks.rank == 0):
             raise UsageError(
                 "the worker must be rank 0, and this process is a child of it; instead of starting processes in the "
@@ -180,7 +184,9 @@ class WorkerRounds(Rounds):
         except UsageError as error:
             self._has_left = True
             _refuse(self._call.refusal(error))
-        self.index, self._is_ready, self.is_finished = index, kind == TRAIN, kind == FINISH
+        self.index = index
+        self._is_ready = kind == TRAIN
+        self.is_finished = kind == FINISH
         self._sums = self._changing_sums()
 
     def _ask(self, site: Site, kept: Any) -> tuple[str, int, Any]:
@@ -193,13 +199,16 @@ class WorkerRounds(Rounds):
             site.learner.pull()
             self._check_trained(site)
             self._accountants.save()
-            site.kept, figures, self._figures = kept, self._figures, {}
+            site.kept = kept
+            figures = self._figures
+            self._figures = {}
             message = site.answer(Trained(figures))
         if not isinstance(message, Train | Finished):
             return STOP, 0, None
 
         site.learner.push()
-        restored, site.is_restored = site.kept if site.is_restored else None, False
+        restored = site.kept if site.is_restored else None
+        site.is_restored = False
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
     def _changing_sums(self) -> list[int]:
@@ -256,9 +265,11 @@ def rounds(
     Raises:
         UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows the line.
     """
-    call, is_in_worker = RoundsCall(model), environment.WORKER_PID in os.environ
+    call = RoundsCall(model)
+    is_in_worker = environment.WORKER_PID in os.environ
     try:
-        networks, samples = networks_of(model), _count("samples", samples, least=1)
+        networks = networks_of(model)
+        samples = _count("samples", samples, least=1)
         total = None if rounds is None else _count("rounds", rounds, least=0)
         if not is_in_worker:
             _Process.loop = _alone(networks, samples, total, keep)

@@ -58,7 +58,8 @@ def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: 
 
 
 def _run(here: Site, first: Incarnation, command: Sequence[str], starting: Starting) -> int:
-    settings, script = first.settings, command[0]
+    settings = first.settings
+    script = command[0]
     os.environ.update(environment.of_site(settings, first.worker))
     # A process that the script starts must find the modules beside it, as without a launcher.
     os.environ.pop("PYTHONSAFEPATH", None)
@@ -112,7 +113,8 @@ def _announce_failure(here: Site) -> None:
 
 def _execute(command: Sequence[str]) -> BaseException | None:
     """Run a script with its arguments; returns the exception that has ended it."""
-    words, sys.argv = sys.argv, list(command)
+    words = sys.argv
+    sys.argv = list(command)
     try:
         with importing_from(Path(command[0]).resolve().parent):
             runpy.run_path(command[0], run_name="__main__")

@@ -77,7 +77,8 @@ class ScriptSetup(Setup):
 
     @classmethod
     def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: Site) -> ScriptSetup:
-        samples, root = learner.samples, settings.data.folder or ""
+        samples = learner.samples
+        root = settings.data.folder or ""
         found = ScriptData(
             data=settings.data.name, root=root, classes=(UNLABELLED,), train=(samples,), test=(0,), digest=DATA_DIGEST
         )

@@ -63,7 +63,9 @@ class Site:
 
     def __init__(self, first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
-        self.command, self.folder, self.began_s = list(command), Path.cwd(), time.time()
+        self.command = list(command)
+        self.folder = Path.cwd()
+        self.began_s = time.time()
         self.step = self.next_step = self.passes = 0
         self.kept: list[Kept] = []
         self.is_restored = False

@@ -22,7 +22,8 @@ class Starting:
     """A lock that is held until the script reaches its loop. It needs the worker's folder, which a launcher creates."""
 
     def __init__(self, home: Path):
-        self._path, self._file = home.absolute() / FILE, None
+        self._path = home.absolute() / FILE
+        self._file = None
         with contextlib.suppress(OSError):
             self._file = acquire(self._path, timeout_s=4 * POLL_S)
 
@@ -36,7 +37,8 @@ class Starting:
     def await_others(self, log: Callable[[str], None]) -> None:
         """Release the lock, and wait for the other workers of the run folder."""
         self.end()
-        began_s, has_told = time.monotonic(), False
+        began_s = time.monotonic()
+        has_told = False
         while others := [path.parent.name[1:] for path in self._path.parents[1].glob(f"w*/{FILE}") if is_locked(path)]:
             waited_s = time.monotonic() - began_s
             if waited_s > LONGEST_PASS_S:

@@ -145,9 +145,12 @@ class _Reruns:
             tested = self.run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
 
         if isinstance(tested, str):
-            chosen, source, tested = Personal(ALONE, why_not=tested), ALONE, alone
+            chosen = Personal(ALONE, why_not=tested)
+            source = ALONE
+            tested = alone
         else:
-            chosen, source = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal), "personal"
+            chosen = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal)
+            source = "personal"
         self._save("personal", source, **{own_models.CHOSEN: chosen.chosen})
         rows = alone.rows
         gain = comparison.compared(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
@@ -158,7 +161,9 @@ class _Reruns:
 
     def run(self, name: Name, passes: int) -> Scores | str:
         """The test of the run's model, or why there is none; `passes` is its expected length."""
-        site, work, output = self._site, self._home / name / "files", self._home / f"{name}.txt"
+        site = self._site
+        work = self._home / name / "files"
+        output = self._home / f"{name}.txt"
         plan = RerunPlan(name, self._step, site.learner.samples, self.progress().validated_at or 0, self._has_repeated)
         (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
         (self._folder / PROGRESS).unlink(missing_ok=True)
@@ -197,7 +202,8 @@ class _Reruns:
             while first.poll() is None and not any(one.poll() for one in others):
                 self._tick()
                 if time.monotonic() >= next_line_s:
-                    next_line_s, done = time.monotonic() + LINE_S, min(1.0, self.progress().passes / passes)
+                    next_line_s = time.monotonic() + LINE_S
+                    done = min(1.0, self.progress().passes / passes)
                     self._site.console.write("stage", f"computing the {purpose}: {done:.0%}")
                     self._site.console.record_activity("baseline", done)
                 time.sleep(POLL_S)
@@ -220,7 +226,8 @@ class _Reruns:
 
     def _inputs(self) -> set[Path]:
         """The site's data, and the script with the files that it imports."""
-        script, root = Path(self._site.command[0]), os.environ.get(environment.DATA_ROOT)
+        script = Path(self._site.command[0])
+        root = os.environ.get(environment.DATA_ROOT)
         files = [script.with_name(name) for name in code_option.files_of(str(script))]
         return {path.resolve() for path in (*files, *([Path(root)] if root else []))}
 

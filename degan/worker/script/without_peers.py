@@ -100,13 +100,15 @@ class _Best:
 
     def __init__(self) -> None:
         self._best: _Candidate | None = None
-        self._cost, self._is_newest = math.inf, True
+        self._cost = math.inf
+        self._is_newest = True
 
     def offer(self, tensors: Tensors, scores: Scores) -> bool:
         """Returns whether these are the best so far."""
         self._is_newest = scores.cost <= self._cost
         if self._is_newest:
-            self._best, self._cost = _Candidate.of(tensors, scores), scores.cost
+            self._best = _Candidate.of(tensors, scores)
+            self._cost = scores.cost
         return self._is_newest
 
     def result(self, last: Tensors) -> _Candidate:
@@ -126,7 +128,9 @@ class RoundsWithoutPeers(Rounds):
         if self.rank == 0 and samples != self._plan.samples:
             raise UsageError(f"the script has {samples:,} samples, and had {self._plan.samples:,} in its first run")
 
-        self._ranks, self._progress, self._best = Ranks(), RerunProgress(), _Best()
+        self._ranks = Ranks()
+        self._progress = RerunProgress()
+        self._best = _Best()
         self._trained = self._plan.passes if self._plan.name == ALONE else tuning_passes(self._plan.passes)
         self._candidates: dict[str, _Candidate] = {}
         self._tried: set[str] = set()
@@ -154,7 +158,8 @@ class RoundsWithoutPeers(Rounds):
             self._hook.remove()
 
         if done < self._trained:
-            self.index, self._is_ready = done, True
+            self.index = done
+            self._is_ready = True
             return
         if done == self._trained and self._plan.name != ALONE:
             self._candidates[personal.FINE_TUNED] = self._best.result(self.evidence.tensors())
@@ -162,11 +167,14 @@ class RoundsWithoutPeers(Rounds):
         # A schedule or a Trainer may not continue beyond the run's length.
         name = self._ranks.tell(waiting[0] if waiting and done < self._plan.passes else None)
         if name is None:
-            self.index, self._is_ready, self.is_finished = self._plan.passes, False, True
+            self.index = self._plan.passes
+            self._is_ready = False
+            self.is_finished = True
         else:
             self._tried.add(name)
             self._hold(self._candidates[name].weights)
-            self.index, self._is_ready = self._plan.validated_at, True
+            self.index = self._plan.validated_at
+            self._is_ready = True
 
     def _hold(self, weights: Tensors) -> None:
         self._share(weights)

@@ -163,7 +163,8 @@ class Replica(LeaderlessWorker, AllExchange):
 
     def _collect(self, values: np.ndarray, is_synchronous: bool) -> None:
         """Apply the parts that are due to the values."""
-        through, now_s = self._rule.through(self._round, is_synchronous), self.world.clock.now_s
+        through = self._rule.through(self._round, is_synchronous)
+        now_s = self.world.clock.now_s
         messages = []
         for sender, parts in sorted(self._inbox.items()):
             while parts and parts[0].message.round <= through and parts[0].arrival_s <= now_s:

@@ -37,7 +37,8 @@ class SimulatedBundles:
 
     def __init__(self, world: World):
         learner = world.learner
-        self._world, self._codec = world, build_codec(world.settings.mode_as(AtTheEnd).codec)
+        self._world = world
+        self._codec = build_codec(world.settings.mode_as(AtTheEnd).codec)
         self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
         self.size_bytes = float_bytes(self._layout.rest)
         self.size_bytes += sum(sum(payloads_of(size, self._codec)) for size in self._layout.weights.values())

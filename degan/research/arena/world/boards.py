@@ -69,7 +69,8 @@ class SimulatedBoard:
     def _show(self, posted: PostedState, to: int) -> None:
         kept = {round: old for round, old in self._states.get(to, {}).items() if self._is_needed(old)}
         self._states[to] = kept | {posted.state.round: posted}
-        seekers, self._seekers = self._seekers, set()
+        seekers = self._seekers
+        self._seekers = set()
         for seeker in sorted(seekers):
             self._boards[seeker]._read(self.worker.number)
 

@@ -109,7 +109,8 @@ class CustomState:
     """
 
     def __init__(self, files: Collection[Path], networks: Iterable[nn.Module] = ()):
-        self._files, modules = files, modules_of(files)
+        self._files = files
+        modules = modules_of(files)
         layers = [layer for network in networks for layer in network.modules()]
         self._spaces = list(_spaces_of(modules))
         custom = [layer for layer in layers if type(layer).__module__ in modules]
@@ -164,7 +165,8 @@ class CustomState:
     @contextlib.contextmanager
     def untouched(self) -> Iterator[None]:
         """A context that works on copies, so it has no side effects, even on modules first imported in it."""
-        bring_back, imported = self.aside(), set(sys.modules)
+        bring_back = self.aside()
+        imported = set(sys.modules)
         self.renew()
         try:
             yield
@@ -175,7 +177,8 @@ class CustomState:
 
     def _parts(self, value: Any) -> Iterator[Any]:
         """A value and the data in it, at any depth."""
-        seen, waiting = {id(value)}, [value]
+        seen = {id(value)}
+        waiting = [value]
         while waiting:
             yield (one := waiting.pop())
             for inner in () if isinstance(one, torch.Tensor) else gc.get_referents(one):

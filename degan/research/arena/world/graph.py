@@ -49,7 +49,8 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def __init__(self, world: World, board: SimulatedBoard, graph: Graph, gap: float | None, buffers: BufferPool):
         super().__init__(world, board.worker, self)
         self._board, self._graph, self._gap, self._buffers = board, graph, gap, buffers
-        self._me, self._exchanges = board.worker.number, 0
+        self._me = board.worker.number
+        self._exchanges = 0
         self._acquaintances = frozenset(graph.acquaintances(self._me))
 
     def can_help(self, other: int) -> bool:
@@ -62,7 +63,8 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         world.left_out.append(screen.counts)
         self._weighing = Weighing(self._me, self._graph, screen, rounds_a_step, self._buffers)
         self._averages = Averages(settings, world.learner, self._graph, self._gap, world.rehearsed, self._me)
-        self._layout, self._incarnation = self._averages.layout(bytes(8)), str(step)
+        self._layout = self._averages.layout(bytes(8))
+        self._incarnation = str(step)
         self._offered: dict[str, np.ndarray] = {}
         self._board.begin(step * rounds_a_step)
         if helper is not None and world.rehearsed.is_offered:
@@ -130,8 +132,10 @@ class Neighbour(LeaderlessWorker, GraphExchange):
 
     def _offer(self, own: dict[str, np.ndarray]) -> Received:
         """As `OnGraph.offer`: only the vectors that have changed take bytes."""
-        round, parcels = self._board.sought, offers.parcels_of(self.world.learner, self.world.rehearsed.given)
-        sent, size_bytes = copied(own), own[DETAILS].nbytes if DETAILS in own else 0
+        round = self._board.sought
+        parcels = offers.parcels_of(self.world.learner, self.world.rehearsed.given)
+        sent = copied(own)
+        size_bytes = own[DETAILS].nbytes if DETAILS in own else 0
         for name, codec in offers.codecs_of(self.world.settings, parcels).items():
             sizes = parcels[name]
             for part in names.split(sent[name], sizes, sizes).values():

@@ -63,7 +63,8 @@ class SimulatedMember:
         self._names = names.of_model(world.learner.sizes, self._optimiser_state == "average")
         self.training = world.training_of(worker, self._names, local_steps)
         # The simulated clock decides how many steps fit into the time.
-        self._time_s, self.training.time_s = self.training.time_s, None
+        self._time_s = self.training.time_s
+        self.training.time_s = None
         self.driver = Driver(settings, worker.number, self.training)
         self.shared = HeldVectors(settings, world.rehearsed, self.training)
         self.shared.model = self.shared.rounded("start", self.driver.start({}))
@@ -104,7 +105,8 @@ class SimulatedRounds:
 
     def __init__(self, world: World):
         settings, learner = world.settings, world.learner
-        self._world, self._mode = world, in_rounds(settings.mode)
+        self._world = world
+        self._mode = in_rounds(settings.mode)
         weak = stragglers(settings)
         self._members = [
             SimulatedMember(world, worker, weak.get(worker.number, self._mode.local_steps)) for worker in world.workers
@@ -232,7 +234,8 @@ class SimulatedRounds:
         until_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
 
         read = round_off(self._question_codec, question.copy())
-        answers, ends_s = {}, [leader.time_s]
+        answers = {}
+        ends_s = [leader.time_s]
         for member in (self._members[number] for number in cohort if number != leader.number):
             worker = member.worker
             if worker.missed_s is not None or worker.time_s >= until_s:
@@ -267,7 +270,8 @@ class SimulatedRounds:
 
     def _swap(self, step: int, cohort: list[int]) -> None:
         """Let the members pass a network on."""
-        world, sent = self._world, []
+        world = self._world
+        sent = []
         for one, other in derangement(world.settings.seed, step, cohort).items():
             giver, taker = world.workers[one], world.workers[other]
             if giver.is_here and taker.is_here:

@@ -43,7 +43,8 @@ class SecureSums:
         answers: dict[int, np.ndarray],
     ) -> SecureAggregator:
         """The sum of the answers that have arrived in time; their first upload has been counted."""
-        found, cards = self._world.rehearsed, {}
+        found = self._world.rehearsed
+        cards = {}
         asked = names.split(question, found.asked or found.given, found.asked or found.given)
         for number, answer in answers.items():
             with contextlib.suppress(RangeError):
@@ -66,7 +67,8 @@ class SecureSums:
         return aggregator
 
     def _round_trip(self, leader: SimulatedWorker, members: Iterable[int], size_bytes: int) -> None:
-        world, ends_s = self._world, [self._world.clock.now_s]
+        world = self._world
+        ends_s = [self._world.clock.now_s]
         for worker in (world.workers[number] for number in members if number != leader.number):
             worker.time_s = max(worker.time_s, world.send(leader, worker, SEED_BYTES, ends_s[0]))
             ends_s.append(world.send(worker, leader, size_bytes, worker.time_s))

@@ -15,7 +15,8 @@ def decoded(
 ) -> tuple[list[Received], int]:
     """The messages of some entries, and the bytes of their payloads."""
     decoder = Decoder(layout, BufferPool())
-    messages, size_bytes = [], 0
+    messages = []
+    size_bytes = 0
     for sequence, (header, payload) in enumerate(entries, start=1):
         size_bytes += len(payload)
         message = decoder.feed(Entry(sender, incarnation, sequence, True, header, payload))

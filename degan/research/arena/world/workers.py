@@ -143,7 +143,8 @@ class World:
         budget: Work = UNLIMITED,
         files: Collection[Path] = (),
     ):
-        self.clock, self._budget = Clock(), budget
+        self.clock = Clock()
+        self._budget = budget
         self.look: Callable[[SimulatedWorker, int], None] = lambda worker, step: None
         self.left_out: list[Counter[str]] = []
         device = pick_device(settings.device, 0)

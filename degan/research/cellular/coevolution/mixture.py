@@ -52,7 +52,8 @@ def greedy(score: Score, members: int, size: int) -> np.ndarray:
 
     The first is the best single member. Then, as long as it helps, the best share of the best member is mixed in.
     """
-    weights, best = np.zeros(members), math.inf
+    weights = np.zeros(members)
+    best = math.inf
     while True:
         is_full = np.count_nonzero(weights) == size
         found = [

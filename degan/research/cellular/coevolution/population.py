@@ -126,5 +126,6 @@ def mutated_rate(rate: float, first: float, probability: float, alpha: float, ra
         probability: that it mutates at all.
         alpha: the share of the change that counts.
     """
-    change, chance = random.normal(-first / 10, first), random.random()
+    change = random.normal(-first / 10, first)
+    chance = random.random()
     return max(0.0, rate + alpha * change) if chance < probability and math.isfinite(change) else rate

@@ -84,8 +84,10 @@ class Pool:
         """The best mixture of at most `size` generators, after some steps of the weights."""
         origins = list(self._moments)
         first = greedy(self._distance(origins), len(origins), size)
-        chosen, sigma = [origins[one] for one in np.flatnonzero(first)], self._rules.sigma
-        began, random = time.monotonic(), np.random.default_rng(self._seed)
+        chosen = [origins[one] for one in np.flatnonzero(first)]
+        sigma = self._rules.sigma
+        began = time.monotonic()
+        random = np.random.default_rng(self._seed)
         weights, score = evolve(first[first > 0], self._distance(chosen), sigma, steps, random)
         return WeightedGenerators(dict(zip(chosen, weights.tolist(), strict=True)), score, time.monotonic() - began)
 
