@@ -95,7 +95,7 @@ class Driver:
         self._refused = 0
         kind = class_of(settings)
         if kind.step is Algorithm.step and not issubclass(kind, OnRounds):
-            raise UsageError(f"{self._name} has no method step")
+            raise UsageError(f"{self._name} has no method step; define step(self)")
         training.copies = not kind._is_zero_copy
         # The user may write `__init__` instead of `start`, so all attributes are set before it runs.
         self.algorithm = kind.__new__(kind)
@@ -165,7 +165,7 @@ class Driver:
             given = step_of()
         if given is not None:
             kind = type(given).__name__
-            raise UsageError(f"{self._name}.step returns a {kind}, and nothing reads it; assign it: self.model = ...")
+            raise UsageError(f"{self._name}.step returns a {kind}, but must return None; assign it: self.model = ...")
         self.training.variances.warn()
         return self.training.losses
 

@@ -58,7 +58,9 @@ class FirstWeights:
             if not self._are_here(peers):
                 deadline_s = min(deadline_s, time.monotonic() + lease_s)
             if time.monotonic() >= deadline_s:
-                raise StalledError(f"worker {', '.join(map(str, sorted(peers)))} has not sent the initial weights")
+                raise StalledError(
+                    f"worker {', '.join(map(str, sorted(peers)))} has not sent the initial weights; see its log"
+                )
             time.sleep(POLL_S)
 
     def _are_here(self, peers: Mapping[int, str]) -> bool:

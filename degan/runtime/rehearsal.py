@@ -198,9 +198,12 @@ def _rounds(
             # A mistake here would show only at the first fault.
             driver.on_unmerged()
         if merged != given:
-            raise UsageError(f"{name}: start gives {_listed(given)}, and merge {_listed(merged)}; both give the same")
+            raise UsageError(
+                f"{name}: start and merge must return the same vectors, but start returns {_listed(given)} and merge "
+                f"{_listed(merged)}"
+            )
         if found[-1] != found[0]:
-            raise UsageError(f"{name}: ask and answer must give the same names and sizes in each round")
+            raise UsageError(f"{name}: ask and answer must return the same names and sizes in each round")
         driver.state()
     return found[0]._replace(learns=learns)
 

@@ -72,7 +72,7 @@ class StandIn(Learner):
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         if gradient.shape != (section[1] - section[0],):
-            raise ValueError(f"a gradient has {section[1] - section[0]:,} values, and not shape {gradient.shape}")
+            raise ValueError(f"expected a gradient of {section[1] - section[0]:,} values, got shape {gradient.shape}")
 
     def set_rate(self, network: str, rate: float) -> None:
         pass

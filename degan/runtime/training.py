@@ -154,7 +154,7 @@ class Training:
             return
         size, statistics = self.learner.size, self._statistics_size
         if values.shape != (size + statistics,):
-            raise ValueError(f"the model has {size + statistics:,} values, and not shape {values.shape}")
+            raise ValueError(f"expected a model of {size + statistics:,} values, got shape {values.shape}")
         self.learner.load_parameters(self._whole, _writable(values[:size]))
         if statistics:
             self.learner.load_statistics(values[size:])
@@ -315,7 +315,7 @@ class Training:
         found = correct(gradient, weights, slice(*section))
         if not isinstance(found, torch.Tensor) or _form(found) != _form(gradient):
             seen = _form(found) if isinstance(found, torch.Tensor) else f"a {type(found).__name__}"
-            raise ValueError(f"the corrected gradient is {seen}; expected {_form(gradient)}, as of self.to_device")
+            raise ValueError(f"the corrected gradient is {seen}; expected {_form(gradient)}, as from self.to_device")
         return self.guard.zero_unless_usable(found)
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:

@@ -155,7 +155,7 @@ def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
     for line, cells in rows[1:]:
         where = f"{path}, line {line}"
         if len(cells) > len(titles):
-            raise UsageError(f"{where}: {len(cells)} cells for {len(titles)} columns; take the others out")
+            raise UsageError(f"{where}: {len(cells)} cells for {len(titles)} columns; remove the extra cells")
         values = {
             title: _number(title, _plain(cell, marks, has_commas, f"{where}: {title}"), f"{where}: {title} {cell}")
             for title, cell in zip(titles, cells, strict=False)
@@ -206,5 +206,5 @@ def _number(name: str, given: str, where: str) -> float:
     if name == "up" and value not in (0, 1):
         raise UsageError(f"{where}: expected 1 or true while the worker is there, and 0 or false while it is away")
     if name != "bandwidth" and not 0 <= value < math.inf:
-        raise UsageError(f"{where}: expected a finite number from 0 on, without a unit")
+        raise UsageError(f"{where}: expected a finite number of at least 0, without a unit")
     return value

@@ -147,7 +147,7 @@ def _check(entries: Sequence[Entry], overrides: Sequence[str]) -> None:
                 f"mode.{key}: none of these algorithms has this setting; there are {', '.join(sorted(known))}"
             )
     if any(getattr(entry.settings.mode, "parts", 0) == "auto" for entry in entries):
-        raise UsageError("mode.parts: auto measures a real wire; give a number")
+        raise UsageError("mode.parts: auto measures a real network, which the arena lacks; give a number")
     labels = [entry.label for entry in entries]
     for label in labels:
         if labels.count(label) > 1:

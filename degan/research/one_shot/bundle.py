@@ -80,12 +80,12 @@ class Bundle(NamedTuple):
             counts, mean, std = (tuple(float(value) for value in facts[name]) for name in ("counts", "mean", "std"))
             accuracy = math.nan if facts["accuracy"] is None else float(facts["accuracy"])
         except (KeyError, TypeError, ValueError, OverflowError):
-            raise BundleError("malformed", "it does not say what its teacher knows") from None
+            raise BundleError("malformed", "its metadata is missing or malformed") from None
         if len(counts) != classes:
             raise BundleError("classes", f"its teacher knows {len(counts)} classes, and there are {classes}")
         is_sound = all(map(math.isfinite, (*counts, *mean, *std))) and min(counts) >= 0 and any(counts)
         if not is_sound or len(mean) != channels or len(std) != channels or min(std, default=1.0) <= 0:
-            raise BundleError("malformed", "its counts or statistics are impossible")
+            raise BundleError("malformed", "its counts or statistics are invalid")
         return cls(worker, dict(vectors), counts, accuracy, mean, std)
 
     def write(self, folder: Path) -> None:

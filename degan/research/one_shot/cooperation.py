@@ -170,14 +170,14 @@ class Cooperation:
         except msgspec.MsgspecError as error:
             raise ValueError(f"it cannot be read ({error})") from None
         if len(packed.pixels) != math.prod(self._shape) or len(packed.labels) != 2 * self._shape[0]:
-            raise ValueError("it has other images")
+            raise ValueError("its images or labels have the wrong size")
         if any(
             name not in FIGURES or value is not None and not abs(value) < 1e9 for name, value in packed.figures.items()
         ):
-            raise ValueError("it has other metadata")
+            raise ValueError("its metadata is invalid")
         labels = np.frombuffer(packed.labels, "<i2").astype(np.int64)
         if labels.min() < 0 or labels.max() >= self._classes:
-            raise ValueError("it has other classes")
+            raise ValueError("its labels are out of range")
         figures = {name: math.nan if value is None else value for name, value in packed.figures.items()}
         pixels = np.frombuffer(packed.pixels, np.uint8).reshape(self._shape)
         return SyntheticBatch(to_floats(pixels.copy()), torch.from_numpy(labels), figures)

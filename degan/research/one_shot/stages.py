@@ -134,7 +134,10 @@ class Stages:
         if weights is None:
             return
         if len(weights) != classes:
-            raise UsageError(f"mode.student.class_weights: {len(weights)} weights, and the data has {classes} classes")
+            raise UsageError(
+                f"mode.student.class_weights: {len(weights)} weights, but the data has {classes} classes; "
+                "give one for each"
+            )
         held = (
             self._ensemble.known.cpu().numpy()
             if own is None

@@ -54,14 +54,14 @@ def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> 
     """Refuse an algorithm whose exchange does not match the settings and the learner. Raises UsageError."""
     mode = settings.mode_as(PartialExchange)
     if found.exchanges != 1:
-        raise UsageError(f"{mode.algorithm}: a step has one combine or one agree, and not {found.exchanges}")
+        raise UsageError(f"{mode.algorithm}: a step must call combine or agree once, not {found.exchanges} times")
     ((kind, size),) = found.given.items()
     if kind != mode.exchange:
         method = "combine" if kind == "gradients" else "agree"
         raise UsageError(f"mode.exchange: {mode.algorithm} calls {method}, which exchanges {kind}; set it to that")
     wanted = learner.size + (learner.statistics().size if kind == "parameters" else 0)
     if size != wanted:
-        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values, and there are {wanted:,}")
+        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {wanted:,} {kind}")
 
 
 def _with_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
@@ -163,7 +163,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         losses = self.driver.step(step, next_batch)
         if not self._has_exchanged:
             name = self._settings.mode.algorithm
-            raise UsageError(f"{name}: step {step} exchanges nothing, and the other workers wait for it")
+            raise UsageError(f"{name}: step {step} exchanges nothing; call combine or agree in every step")
         self._training.end()
         return losses
 
@@ -202,7 +202,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def _count_exchange(self, kind: str) -> None:
         """Raises ValueError: this is not the step's one exchange."""
         if kind != self._mode.exchange or self._has_exchanged:
-            raise ValueError("a step has one combine or one agree, and the same in each step")
+            raise ValueError("a step must call combine or agree once, and the same one in every step")
         self._has_exchanged = True
 
     def _combine(self, gradient: np.ndarray) -> np.ndarray:

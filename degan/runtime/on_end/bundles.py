@@ -257,8 +257,8 @@ class Bundles:
             if is_over:
                 raise UsageError(
                     f"{there} of {workers} bundles arrived within {self._mode.deadline_s:g} s "
-                    f"(mode.deadline_s), and mode.quorum asks for {enough}; missing is worker "
-                    f"{names(missing)}"
+                    f"(mode.deadline_s), and mode.quorum requires {enough}; worker {names(missing)} is missing. "
+                    "Raise the deadline, or lower the quorum"
                 )
             if self._context.settings.security.study and (self._context.is_leaving() or bus.is_asked_to_stop):
                 raise final_model.StopRequestedError(f"the bundle of worker {names(missing)} has not come yet")

@@ -144,7 +144,10 @@ class EndRunner(AloneRunner):
         name = self._settings.mode.algorithm
         vectors = self.driver.give()
         if (sizes := returned(name, "give", vectors)) != self.rehearsal.given:
-            raise UsageError(f"{name}.give: returned {self.rehearsal.given} at first, and now {sizes}")
+            raise UsageError(
+                f"{name}.give: returned {self.rehearsal.given} at first, and now {sizes}; "
+                "return the same names and sizes"
+            )
         return {**vectors}
 
     def finish(self) -> None:

@@ -157,7 +157,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         recorder = recorder_of(settings, worker, context.home, received_bytes, context.log, found.exchanges)
         if recorder is not None and MODEL not in found.given:
             name = settings.mode.algorithm
-            raise UsageError(f"mode.record: keeps the neighbours' vectors called {MODEL}, and {name} sends none")
+            raise UsageError(f"mode.record: records only a vector named {MODEL}, and {name} sends none; leave it out")
 
         near = graph.acquaintances(worker)
         later = [peer for peer in graph.ever(worker) if peer not in near]
@@ -177,7 +177,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         for worker in range(settings.workers):
             if least and (peers := len(graph.ever(worker))) < least:
                 raise UsageError(
-                    f"bus.min_peers: {least}, and worker {worker} has only {peers} neighbours on this graph"
+                    f"bus.min_peers: {least}, but worker {worker} has only {peers} neighbours on this graph; lower it"
                 )
         if kind_of(settings.mode_as(Gossip).share) == "wavelet" and importlib.util.find_spec("pywt") is None:
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
@@ -285,7 +285,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
         """As `OnGraph.exchange`."""
         if self._exchanges == self.rehearsal.exchanges:
-            raise ValueError(f"one exchange more than the {self.rehearsal.exchanges} of the first step")
+            raise ValueError(f"too many exchanges: every step must have the {self.rehearsal.exchanges} of the first")
         began = time.monotonic()
         step = self.driver.algorithm.t
         index = self._exchanges

@@ -184,7 +184,9 @@ class Leader:
         chosen = set(self._driver.choose(live, self._cohort))
         cohort = [worker for worker in live if worker in chosen]
         if not cohort:
-            raise UsageError(f"{self._mode.algorithm}.choose returns {sorted(chosen)}, and none of these is here")
+            raise UsageError(
+                f"{self._mode.algorithm}.choose returns {sorted(chosen)}; expected some of the live workers {live}"
+            )
         self._driver.set_cohort(cohort)
         return cohort
 

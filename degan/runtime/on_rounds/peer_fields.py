@@ -22,7 +22,7 @@ def whole(fields: dict[str, Any], name: str) -> int:
     """
     value = fields.get(name)
     if not is_count(value):
-        raise MessageError("malformed", f"a round without a {name}")
+        raise MessageError("malformed", f"the round's field {name} is missing or invalid")
     return value
 
 

@@ -75,10 +75,10 @@ class BalancedState:
             if not isinstance(values, list | tuple):
                 raise ValueError(f"the {key} of balanced sampling are a list, got {type(values).__name__}")
             if any(type(value) is not int or not least <= value < 2**63 for value in values):
-                raise ValueError(f"the {key} of balanced sampling are integers from {least} on")
+                raise ValueError(f"the {key} of balanced sampling must be integers of at least {least}")
         if not plain["counts"] or len(plain["counts"]) != len(plain["turns"]):
             raise ValueError(
-                f"balanced sampling has one count and one turn a class, got {len(plain['counts'])} and "
+                f"balanced sampling needs one count and one turn per class, got {len(plain['counts'])} and "
                 f"{len(plain['turns'])}"
             )
         return cls(tuple(plain["counts"]), tuple(plain["turns"]))
@@ -93,7 +93,7 @@ def cohort_size(fraction: float, live: int) -> int:
         ValueError: `fraction` is outside (0, 1], or no worker is live.
     """
     if not 0 < fraction <= 1 or live < 1:
-        raise ValueError(f"a cohort is a fraction in (0, 1] of at least 1 worker, not {fraction} of {live}")
+        raise ValueError(f"expected a fraction in (0, 1] of at least 1 worker, got {fraction} of {live}")
     return max(1, round(fraction * live))
 
 
@@ -234,7 +234,7 @@ def weights(
             raise ValueError("weighting kl needs the workers' label histograms (share_histograms: true)")
         raw = _by_divergence(scheme, sign, workers, histograms)
     else:
-        raise ValueError(f"no weighting {weighting!r}; uniform, size or kl")
+        raise ValueError(f"unknown weighting {weighting!r}; expected uniform, size or kl")
     if raw.sum() == 0:
         raw = np.ones(len(workers))
     return dict(zip(workers, (raw / raw.sum()).tolist(), strict=True))
@@ -243,7 +243,7 @@ def weights(
 def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: Mapping[int, np.ndarray]) -> np.ndarray:
     """Weights before they are divided by their sum: float64 `(workers,)`."""
     if sign not in ("divergent_less", "as_released"):
-        raise ValueError(f"no sign {sign!r}; divergent_less or as_released")
+        raise ValueError(f"unknown sign {sign!r}; expected divergent_less or as_released")
     everyone = _table(sorted(histograms), histograms).sum(axis=0)
     rows = _table(workers, histograms)
     sizes = rows.sum(axis=1)
@@ -258,7 +258,7 @@ def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: M
     if scheme == "linear":
         return score if sign == "as_released" else sizes / (1.0 + divergence)
     if scheme not in ("exp", "dirac"):
-        raise ValueError(f"no scheme {scheme!r}; exp, linear or dirac")
+        raise ValueError(f"unknown scheme {scheme!r}; expected exp, linear or dirac")
     exponent = score if sign == "as_released" else -score
     raw: np.ndarray = np.exp(exponent - exponent.max())
     if scheme == "dirac":

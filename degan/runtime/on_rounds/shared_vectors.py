@@ -75,7 +75,9 @@ class HeldVectors:
     def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
         """The vectors that a method has returned as one. Raises UsageError: they differ from those of the rehearsal."""
         if (found := returned(self._name, method, vectors)) != sizes:
-            raise UsageError(f"{self._name}.{method}: returned {sizes} at first, and now {found}")
+            raise UsageError(
+                f"{self._name}.{method}: returned {sizes} at first, and now {found}; return the same names and sizes"
+            )
         parts = [vectors[name] for name in sizes]
         # Only a `zero_copy` algorithm promises not to change what it has returned.
         return parts[0] if len(parts) == 1 and not self._training.copies else np.concatenate(parts)

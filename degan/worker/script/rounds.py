@@ -300,7 +300,7 @@ def _count(name: str, value: Any, least: int) -> int:
         if not isinstance(value, bool) and least <= operator.index(value) < 2**48:
             return operator.index(value)
     shown = repr(value) if isinstance(value, int | float | str) else f"a {type(value).__name__}"
-    raise UsageError(f"{name}: expected a whole number of at least {least}, found {shown}")
+    raise UsageError(f"{name}: expected an integer of at least {least}, found {shown}")
 
 
 def _refuse(error: UsageError) -> NoReturn:

@@ -20,7 +20,6 @@ from degan.runtime.mode import Arrays
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN, Checkpoint
 from degan.storage.artifacts.learner_state import below
-from degan.training.kept_state import Kept
 from degan.training.script_learner import ScriptLearner
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals

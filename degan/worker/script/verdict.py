@@ -44,7 +44,9 @@ from degan.worker.script.site import Site
 from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 
 POLL_S = 0.1
-OTHER_CASES = "the script has tested other cases, or in another order, when it ran alone; fix them, or give patients="
+OTHER_CASES = (
+    "the script's test cases or their order differ between its runs; make them deterministic, or give patients="
+)
 SAME_CASES = (
     "the script tests on its validation cases, on which the lone model is chosen; score other cases after the loop"
 )

@@ -126,7 +126,10 @@ class RoundsWithoutPeers(Rounds):
         self._plan = msgspec.json.decode((self._folder / PLAN).read_bytes(), type=RerunPlan)
         super().__init__(networks, self._plan.passes)
         if self.rank == 0 and samples != self._plan.samples:
-            raise UsageError(f"the script has {samples:,} samples, and had {self._plan.samples:,} in its first run")
+            raise UsageError(
+                f"the script has {samples:,} samples, and had {self._plan.samples:,} in its first run; "
+                "make its data deterministic"
+            )
 
         self._ranks = Ranks()
         self._progress = RerunProgress()
@@ -219,7 +222,9 @@ class RoundsWithoutPeers(Rounds):
         if ALONE not in known:
             record = Personal(ALONE, why_not="the lone model has no validation; call degan.score in each pass")
         elif not all(one.is_like(known[ALONE]) for one in known.values()):
-            record = Personal(ALONE, why_not="the validation cases differ from run to run; fix them, with their order")
+            record = Personal(
+                ALONE, why_not="the validation cases or their order differ between runs; make them deterministic"
+            )
         else:
             record = personal.record_of({name: one.rows for name, one in known.items()})
         self._write(CHOICE, record)

@@ -332,9 +332,9 @@ def test_the_sign_decides_whether_the_more_divergent_weighs_more(size, more):
         (("kl", "exp", "as_released", [9], {}, HAND), "no label histogram of worker 9"),
         (("size", "exp", "as_released", [9], {0: 1}, None), "no sample count of worker 9"),
         (("size", "exp", "as_released", [0], {0: -1}, None), "no sample count of worker 0"),
-        (("kl", "sharp", "as_released", [0], {}, HAND), "no scheme 'sharp'"),
-        (("kl", "exp", "up", [0], {}, HAND), "no sign 'up'"),
-        (("even", "exp", "as_released", [0], {}, HAND), "no weighting 'even'"),
+        (("kl", "sharp", "as_released", [0], {}, HAND), "scheme 'sharp'"),
+        (("kl", "exp", "up", [0], {}, HAND), "sign 'up'"),
+        (("even", "exp", "as_released", [0], {}, HAND), "weighting 'even'"),
     ],
 )
 def test_impossible_weights_are_refused(arguments, words):

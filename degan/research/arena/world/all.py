@@ -86,7 +86,7 @@ class Replica(LeaderlessWorker, AllExchange):
             self._own = None
         super().step(step)
         if self._round != step:
-            raise UsageError(f"step {step} exchanges nothing, and the other workers wait for it")
+            raise UsageError(f"step {step} exchanges nothing; call combine or agree in every step")
         if not self.world.is_sync_point(step):
             return
         if self._options.slack is not None:
@@ -110,7 +110,7 @@ class Replica(LeaderlessWorker, AllExchange):
     @torch.enable_grad()
     def _exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
         if kind != self._options.exchange or self._round >= self.driver.algorithm.t:
-            raise ValueError("a step has one combine or one agree, and the same in each step")
+            raise ValueError("a step must call combine or agree once, and the same one in every step")
         # A gradient is in the learner's memory, which the next worker uses.
         vector = vector.copy()
         values = vector[: self.world.learner.size]

@@ -97,7 +97,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def _exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors, is_offered: bool) -> Received:
         step, index = self.driver.algorithm.t, self._exchanges
         if index == self.world.rehearsed.exchanges:
-            raise ValueError(f"one exchange more than the {index} of the first step")
+            raise ValueError(f"too many exchanges: every step must have the {index} of the first")
         self._exchanges += 1
         if is_offered:
             received = self._offer(self._checked(vectors))

@@ -68,7 +68,7 @@ def check_details(details: np.ndarray, most_rate: float) -> None:
     """Refuse invalid details. Raises ValueError, OverflowError."""
     for rate, *numbers in details.reshape(-1, DETAIL_VALUES).tolist():
         if not 0 <= rate <= most_rate or not all(0 <= number < EXACT and number == int(number) for number in numbers):
-            raise ValueError(f"{rate}, {numbers} are not about an individual")
+            raise ValueError(f"invalid details of an individual: rate {rate}, lineage {numbers}")
 
 
 def fitness(losses: np.ndarray, rule: Rule) -> np.ndarray:

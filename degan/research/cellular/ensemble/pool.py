@@ -71,7 +71,7 @@ class Pool:
             if (moments := evaluator.fit(self._sampler(network), samples or self._rules.samples)) is not None:
                 self._moments[origin] = moments
         if not self._moments:
-            raise UsageError(f"{run}: no generator makes finite samples")
+            raise UsageError(f"{run}: no generator makes finite samples; the run has diverged")
         self._reference = evaluator.reference
 
     def _sampler(self, network: torch.nn.Module) -> Callable[[int], torch.Tensor]:

@@ -74,12 +74,12 @@ def test_a_batch_that_its_maker_does_not_keep_any_more_is_made_again(pair, monke
     ("spoil", "why"),
     [
         (lambda said: said[:9], "it cannot be read"),
-        (lambda said: said.replace(b"teacher", b"batches"), "it has other metadata"),
-        (lambda said: said.replace(b"\xa6labels\xc4\x04\x00", b"\xa6labels\xc4\x04\x77"), "it has other classes"),
-        (lambda said: said.replace(b"\xc4\x12", b"\xc4\x11", 1).replace(b"\x00" * 18, b"\x00" * 17), "other images"),
+        (lambda said: said.replace(b"teacher", b"batches"), "metadata"),
+        (lambda said: said.replace(b"\xa6labels\xc4\x04\x00", b"\xa6labels\xc4\x04\x77"), "range"),
+        (lambda said: said.replace(b"\xc4\x12", b"\xc4\x11", 1).replace(b"\x00" * 18, b"\x00" * 17), "size"),
     ],
 )
-def test_pictures_that_cannot_be_used_are_left_out(pair, spoil, why):
+def test_images_that_cannot_be_used_are_left_out(pair, spoil, why):
     one, other = pair
     one.take(0, last=1)
     name = BATCH.format(0)

@@ -178,7 +178,7 @@ def test_a_student_of_another_network_is_refused(world, tmp_path):
             "classifier": {"name": "resnet", "depth": 8, "width": 16, "norm": "batch", "image_size": 8},
         }
     )
-    with pytest.raises(UsageError, match="not a student of this experiment"):
+    with pytest.raises(UsageError, match="last.safetensors"):
         Student(other, tmp_path, SHAPE, CLASSES, None, CPU)
 
 
@@ -187,7 +187,7 @@ def test_class_weights_for_a_class_that_nobody_has_are_refused(tmp_path):
     weights = [1.0] * 9 + [4.0]
     with pytest.raises(UsageError, match="no worker has class 9"):
         halves.stages(tmp_path, experiment(student={"class_weights": weights}))
-    with pytest.raises(UsageError, match="3 weights, and the data has 10"):
+    with pytest.raises(UsageError, match="class_weights: 3 .* 10 "):
         halves.stages(tmp_path, experiment(student={"class_weights": weights[:3]}))
 
 
