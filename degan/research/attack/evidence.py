@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -233,9 +233,7 @@ def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndar
     return torch.cat(found).numpy()
 
 
-def _negative_losses(
-    learner: GradientLearner, network: Callable[..., Any], samples: Sequence[SampleSubset]
-) -> np.ndarray:
+def _negative_losses(learner: GradientLearner, network: Any, samples: Sequence[SampleSubset]) -> np.ndarray:
     """The negative custom loss of each sample."""
     assert learner.custom.loss is not None, "the caller has seen one"
     loss = loss_of(learner.settings, learner.custom.loss)

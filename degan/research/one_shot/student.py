@@ -105,7 +105,7 @@ class Student:
                 images, labels, answers = self._batch(pool, ensemble, numbers, own, chosen)
                 logits = logits_of(self.network, self._augmented(images, random), self._dtype)
                 loss = self._loss(logits, labels, answers) / accumulate
-                self._scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+                self._scaler.scale(loss).backward()
                 total += loss.detach()
             self._scaler.step(self._optimiser)
             self._scaler.update()
@@ -166,8 +166,8 @@ class Student:
         if kind == "crop_and_flip":
             is_mirrored = torch.from_numpy(random.random((count, 1)) < 0.5)
             columns = torch.where(is_mirrored, columns.flip(1), columns)
-        rows, columns = to_device(rows, self._device), to_device(columns, self._device)
-        every = torch.arange(count, device=self._device)[:, None, None]
+        rows, columns = to_device(rows, images.device), to_device(columns, images.device)
+        every = torch.arange(count, device=images.device)[:, None, None]
         return padded.permute(0, 2, 3, 1)[every, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
 
     @torch.no_grad()
