@@ -25,7 +25,7 @@ def announcement(**fields: object) -> SimpleNamespace:
 def test_a_count_is_taken_or_refused_by_its_name():
     assert [whole({"steps": value, "more": 7}, "steps") for value in (0, 1, LARGEST)] == [0, 1, LARGEST]
     for fields in ({"more": 7}, *({"steps": value} for value in NO_COUNTS)):
-        with pytest.raises(MessageError, match="a round without a steps"):
+        with pytest.raises(MessageError, match="field steps"):
             whole(fields, "steps")
 
 

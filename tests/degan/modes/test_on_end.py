@@ -219,7 +219,7 @@ def test_what_an_algorithm_gives_decides_what_it_needs(tail):
     [
         (Growing, r"Growing.give: tail \(.* values\) after step 1, and tail \(.* values\) after step 2"),
         (Wrong, "test_on_end.py, line .*KeyError: 'tale'"),
-        (Late, "test_on_end.py, line .*the model has .* values, and not shape"),
+        (Late, "test_on_end.py, line .*model .* values.* shape"),
     ],
 )
 def test_a_mistake_at_the_end_is_one_line(tail, tmp_path, algorithm, problem):
