@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from degan.worker import group
-from degan.worker.group import Job
+from degan.worker.group import ThreadJob
 from degan.worker.process.signals import Signals
 
 
@@ -20,7 +20,9 @@ def told(monkeypatch, tmp_path):
     def run(**works) -> tuple[dict[str, list[int]], dict[str, str]]:
         codes: dict[str, list[int]] = {name: [] for name in works}
         jobs = [
-            Job(str(tmp_path / name), lambda own, log, work=work: work(own, log, installed[0]), codes[name].append)
+            ThreadJob(
+                str(tmp_path / name), lambda own, log, work=work: work(own, log, installed[0]), codes[name].append
+            )
             for name, work in works.items()
         ]
         assert group.run(jobs) == 0 and len(installed) == 1
