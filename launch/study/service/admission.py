@@ -183,6 +183,10 @@ def _overrides(
         overrides.append(seat.override("privacy.budget", policy.budget))
     if submission.weights:
         overrides.append(seat.override("init_from", str(site.folder.weights(submission))))
+    if submitted.run.evaluate_only and not any(one.startswith("data.earlier_runs") for one in site.overrides):
+        # On a graph a site's final weights differ from the organiser's, so they do not identify the model's run.
+        earlier = (site.folder.run(number).absolute() for number in range(1, submission.number))
+        overrides.append(seat.override("data.earlier_runs", [str(run) for run in earlier if run.is_dir()]))
     return overrides
 
 
