@@ -102,7 +102,9 @@ def test_too_few_sites_send_no_term(ask, shares, min_sites):
 
 def test_a_site_that_lists_other_identities_sends_no_term_and_there_is_no_sum(ask):
     answers = ask("sum", "sum", "sum", None, identities=("-".join(["0000"] * 8),))
-    assert [answers[seat].refusal for seat in SEATS[:3]] == [Refusal.UNTRUSTED, *[Refusal.INCOMPLETE] * 2]
+    assert answers["hamburg"].refusal is Refusal.UNTRUSTED
+    # The others' reason depends on whether they have read the refusal before they chose the cohort.
+    assert {answers[seat].refusal for seat in SEATS[1:3]} <= {Refusal.INCOMPLETE, Refusal.FEW_SITES}
     assert not any(answer.masked or answer.total for answer in answers.values())
 
 
