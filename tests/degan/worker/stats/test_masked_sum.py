@@ -117,6 +117,12 @@ def test_no_second_sum_differs_from_the_first_by_a_site(ask):
     assert {(answer.refusal, answer.masked) for answer in third.values()} == {(Refusal.OTHER_SITES, b"")}
 
 
+def test_no_second_sum_lacks_a_site_of_the_first(ask):
+    assert ask("sum", "sum", "sum", "sum")["hamburg"].total.sites == 4
+    second = ask("sum", "sum", "sum", None)
+    assert {(answer.refusal, answer.masked) for answer in second.values()} == {(Refusal.OTHER_SITES, b"")}
+
+
 def test_a_late_site_stays_out_and_a_restarted_one_masks_nothing_again(ask):
     marks = {}
     first = ask("sum", "sum", "sum", None, marks=marks)
