@@ -322,7 +322,7 @@ def invite(parser: ArgumentParser) -> None:
 
 
 def join(parser: ArgumentParser) -> None:
-    parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's leader")
+    parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
     parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
     parser.add_argument("--out", metavar="DIR", help="the run folder; default: runs/STUDY-SITE")
     _changes(parser, "override a setting of this site; repeatable")

@@ -210,7 +210,8 @@ def two(tmp_path, redis_url):
 def test_a_worker_whose_only_peer_is_killed_ends_with_3(two, mode):
     code, text = two(f"killed-{mode}", 6, "kill", f"mode.name={mode}", "bus.on_isolation=go_on")
     assert code == 3 and "Traceback" not in text, text
-    assert text.splitlines()[-1].startswith("degan.worker: trained alone since step "), text
+    unit = "step" if mode == "partial_exchange" else "round"
+    assert text.splitlines()[-1].startswith(f"degan.worker: trained alone since {unit} "), text
     assert "(of 12): worker 1 is unreachable" in text.splitlines()[-1]
 
 
