@@ -1,1 +1,1 @@
-"""Published algorithms, short and to be read as examples; each has the name of its file in the settings."""
+"""Published algorithms, short enough to read as examples; a file's name is its `mode.name`."""

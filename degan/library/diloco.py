@@ -1,7 +1,7 @@
-"""DiLoCo: many local steps, then one outer step with Nesterov's momentum, by the mean change of all workers.
+"""DiLoCo: many local steps, then one outer step with Nesterov's momentum, on the mean update of all workers.
 
-Invariant: model and velocity change together, once for each merged round, by the answers that came in time. A void
-round changes neither, and a new leader continues with both of one round.
+Invariant: model and velocity change together, once for each merged round, from the answers that arrived in time. A void
+round changes neither, and a new leader continues with both from the same round.
 
 Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", 2023 (arXiv:2311.08105),
 algorithm 1. Departure: the local optimiser is that of the settings, and not AdamW.

@@ -1,11 +1,11 @@
-"""Epidemic Learning: each worker sends its model to a few random others, and takes the plain mean of what comes.
+"""Epidemic Learning: each worker sends its model to a few random peers, and averages the models that it receives.
 
-The random others are new in each step. `graph.degree` is their number, the paper's s.
+The peers are resampled in each step. `graph.degree` is their number, the paper's s.
 
-Invariant: a new model is a mean, with weights that sum to 1, of the worker's own and those that have come.
+Invariant: a new model is a mean, with weights that sum to 1, of the worker's own and the received ones.
 
 Source: de Vos et al., "Epidemic Learning: Boosting Decentralized Learning with Randomized Communication", NeurIPS 2023,
-algorithm 1 with EL-Local. Departure: a model that does not come leaves its weight to the worker's own.
+algorithm 1 with EL-Local. Departure: the weight of a missing model goes to the worker's own.
 """
 
 from degan.algorithms import OnGraph

@@ -1,9 +1,9 @@
 """FedAdam: the leader takes a step of Adam, with the mean change of the cohort as its gradient.
 
-As in the paper, the moments have no correction for their beginning, `v` begins at tau^2, and tau is added to its root.
+As in the paper, there is no bias correction, `v` starts at tau^2, and tau is added to its root.
 
-Invariant: the model, `m` and `v` change together, once for each merged round, by the answers that came in time. A void
-round changes none of them, and a new leader continues with all three of one round.
+Invariant: the model, `m` and `v` change together, once for each merged round, from the answers that arrived in time. A
+void round changes none of them, and a new leader continues with all three from the same round.
 
 Source: Reddi et al., "Adaptive Federated Optimization", ICLR 2021, algorithm 2.
 """

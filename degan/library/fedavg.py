@@ -1,7 +1,7 @@
 """FedAvg: some workers train the shared model on their own data, and the mean of their models is the next one.
 
-Invariant: the shared model is the weighted mean of the answers to the model before it. The weights of those that came
-in time sum to 1, and a void round changes nothing.
+Invariant: the shared model is the weighted mean of the answers to the model before it. The weights of those that
+arrived in time sum to 1, and a void round changes nothing.
 
 Source: McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", AISTATS 2017,
 algorithm 1. Departure: `local_steps` are batches, and not epochs.

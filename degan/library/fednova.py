@@ -1,14 +1,14 @@
-"""FedNova: the mean is that of the changes per unit of local work, so a worker with more steps does not count more.
+"""FedNova: updates are averaged per unit of local work, so a worker with more steps does not count more.
 
 The shared model moves by this mean, times the mean work. Where all take the same number of steps, this is FedAvg.
 `stragglers` makes some workers take fewer.
 
-Invariant: both means are over the same answers, those that came in time, and a void round changes nothing.
+Invariant: both means are over the same answers, those that arrived in time, and a void round changes nothing.
 
 Source: Wang et al., "Tackling the Objective Inconsistency Problem in Heterogeneous Federated Optimization", NeurIPS
 2020, section 4: the work of SGD is its number of steps. Departure: the paper does not cover Adam, for which the work
 is the square root of that number. Adam's steps keep their length where the gradient is only noise, so they add up as in
-a random walk. Counted in full, they stretch the change of a slow worker too far, and the model oscillates.
+a random walk. Counted in full, they scale the update of a slow worker too far, and the model oscillates.
 """
 
 import math

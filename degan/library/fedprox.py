@@ -1,11 +1,11 @@
-"""FedProx: as FedAvg, but a worker is pulled back to the shared model, so that its own data leads it less far away.
+"""FedProx: as FedAvg, with a proximal term that limits a worker's drift from the shared model.
 
 A worker minimises its loss + mu / 2 * (distance to the shared model)^2. With mu 0 this is FedAvg.
 
-Invariant: as of FedAvg; a worker keeps nothing between rounds, so it is pulled to the model of this round alone.
+Invariant: as in FedAvg; a worker keeps nothing between rounds, so it is pulled to the model of this round alone.
 
 Source: Li et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020, algorithm 2. Departure: a worker's
-samples count in the mean, as in FedAvg, and not in its chance to take part.
+sample count weights the mean, as in FedAvg, and not its sampling probability.
 """
 
 import numpy as np

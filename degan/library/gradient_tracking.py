@@ -4,8 +4,8 @@ The estimate y of a step is W y + (new gradient) - (last gradient), where W y is
 `correction` is W y - (last gradient), the sum of all flows W y - y so far.
 
 Invariant: the corrections of the live workers sum to zero, so the mean of the estimates is the mean of the gradients.
-A death, a return or a lost state breaks that. Then all workers take their corrections of one step away, a share in each
-of the next steps, while the tracking builds them up again; after that the sum is zero.
+A death, a return or a lost state breaks that. Then all workers subtract their corrections of one common step, spread
+over the next steps, while the tracking rebuilds them; after that the sum is zero.
 
 Sources: Pu and Nedic, "Distributed Stochastic Gradient Tracking Methods", Mathematical Programming 187, 2021; for more
 than one local step Liu et al., "Decentralized Gradient Tracking with Local Steps" (K-GT), Optimization Methods and

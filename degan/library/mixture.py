@@ -1,10 +1,10 @@
-"""The mixture of lone generators: each worker trains alone, gives its generator once, and all draw from all of them.
+"""A mixture of local generators: each worker trains alone and sends its generator once; all sample from the mixture.
 
 A sample of a class comes from a worker that holds the class, in proportion to how many samples of it the worker has.
 This is the baseline that joint training has to beat. It needs one message, and its size grows with the workers.
 
-Invariant: until the last step a worker's training is that of the local mode. A worker whose generator has not come by
-the deadline is left out, and with it the classes that it alone holds.
+Invariant: until the last step a worker's training is that of the local mode. A worker whose generator has not arrived
+by the deadline is left out, and with it the classes that it alone holds.
 """
 
 from degan.algorithms import OnEnd, Received, Vectors

@@ -1,14 +1,14 @@
 """Stochastic gradient push: D-PSGD for directed graphs, on which a plain mean would favour those with many readers.
 
 A worker has a numerator x and a mass w, and its model is z = x / w. It takes the gradient at z and applies it to x.
-Then it splits x and w evenly between itself and its readers, and adds up what comes. Here z travels with its share of
-w, which is the same sum.
+Then it splits x and w evenly between itself and its readers, and adds up what it receives. Here z is sent with its
+share of w, which is the same sum.
 
-Invariant: a new model is a mean, with weights that sum to 1, of the worker's own and those that have come. Without
+Invariant: a new model is a mean, with weights that sum to 1, of the worker's own and the received ones. Without
 faults the masses sum to the number of workers, and an exchange leaves the sum of the numerators unchanged.
 
 Source: Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019, algorithm 1. Departure: a
-worker's own share stands in for each one that does not come. Otherwise a dead worker would drain all the mass.
+worker's own share stands in for each missing one. Otherwise a dead worker would drain all the mass.
 """
 
 import numpy as np

@@ -46,7 +46,7 @@ class SCAFFOLD(OnRounds):
         self.control = self.previous
 
     def forget(self) -> None:
-        """Empty the leader's table: the workers that have answered, their controls, and that of any other."""
+        """Clear the leader's table: the workers that have answered, their controls, and the default control."""
         self.known = np.zeros(0, int)
         self.controls: np.ndarray = np.zeros(0, np.float32)
         self.stand_in: np.ndarray = np.zeros(0, np.float32)

@@ -1,13 +1,13 @@
-"""SlowMo: local steps, then one slow step with momentum, by the mean change of all workers.
+"""SlowMo: local steps, then one slow step with momentum, on the mean update of all workers.
 
 With alpha 1 and beta 0 the next model is the plain mean.
 
-Invariant: model and momentum change together, once for each merged round, by the answers that came in time. A void
-round changes neither, and a new leader continues with both of one round.
+Invariant: model and momentum change together, once for each merged round, from the answers that arrived in time. A void
+round changes neither, and a new leader continues with both from the same round.
 
 Source: Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum", ICLR 2020,
-algorithm 1, with local SGD as its base. Departure: gamma is the share of the learning rate that a schedule leaves, and
-not the rate, because a GAN's two networks may have two. The models are the same.
+algorithm 1, with local SGD as its base. Departure: gamma is the schedule's factor and not the learning rate, because a
+GAN's two networks may have different rates. The models are the same.
 """
 
 import numpy as np

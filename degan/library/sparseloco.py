@@ -1,14 +1,14 @@
-"""SparseLoCo: as DiLoCo, but a worker sends only the largest values of its change, in two bits each, to all others.
+"""SparseLoCo: as DiLoCo, but a worker sends only the largest values of its update, in two bits each, to all others.
 
-What it has not sent stays in `error`, which decays, and takes the place of DiLoCo's outer momentum. Each layer is cut
-into chunks, and `density` of each chunk travels. A value is one uint16: its place in the chunk, its sign, and which of
+What it has not sent stays in `error`, which decays, and replaces DiLoCo's outer momentum. Each layer is cut
+into chunks, and `density` of each chunk is sent. A value is one uint16: its index in the chunk, its sign, and which of
 the chunk's two magnitudes it has.
 
 Invariant: workers that get the same messages take the same outer step, so their models stay equal. That needs the
 defaults of `graph`, `slack`, `share` and `codec`. A message that only some workers get leaves them a step apart.
 
 Source: Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025 (arXiv:2508.15706). Departures:
-chunks are runs of 4,096 values and not tiles; the magnitudes are the means of the smaller and the larger half; places
+chunks are runs of 4,096 values and not tiles; the magnitudes are the means of the smaller and the larger half; indices
 take 12 bits; the local optimiser is that of the settings, and not AdamW.
 """
 

@@ -1,1 +1,1 @@
-"""How good a model is: the evaluators, their feature networks, and one function for each metric."""
+"""Model quality: the evaluators, their feature networks, and one function for each metric."""

@@ -1,9 +1,9 @@
-"""The feature network of the metrics: a small classifier, trained once on the data set's own training part.
+"""The feature network of the metrics: a small classifier, trained once on the dataset's own training part.
 
-Its penultimate layer gives the features of the Frechet distance, its answers the label shares. Inception was
+Its penultimate layer gives the features of the Frechet distance, and its predictions the label shares. Inception was
 trained on photographs, and its features mean little for 28 x 28 digits or points in a plane. The features of a network
-that has learned this data set do. Such a network needs no download, and is small enough for one CPU thread. Its
-distances compare only with distances from the same classifier: runs on the same data, at the same image size.
+that has learned this dataset do. Such a network needs no download, and is small enough for one CPU thread. Its
+distances are comparable only with distances from the same classifier: runs on the same data, at the same image size.
 
 Training is deterministic on one kind of machine: own seed, one thread, the CPU. The result is kept in
 `$DEGAN_CACHE` (else `~/.cache/degan`) under a hash of all its inputs, and checked when a process reads it. One
@@ -110,7 +110,7 @@ def _reduced(sample_shape: Sequence[int]) -> list[int]:
 
 
 def reduce(samples: torch.Tensor) -> torch.Tensor:
-    """Samples as the network sees them: of a large image the means of its areas."""
+    """Samples as the network sees them: large images are downsampled by area averaging."""
     sides = _reduced(samples.shape[1:])[1:]
     return samples if list(samples.shape[2:]) == sides else F.interpolate(samples, size=sides, mode="area")
 
@@ -123,7 +123,7 @@ def obtain(train: Source) -> Classifier:
     changed.
 
     Args:
-        train: the data set's whole training part.
+        train: the dataset's whole training part.
 
     Returns:
         The classifier, on the CPU, in evaluation mode, its parameters frozen.
@@ -187,7 +187,7 @@ def samples_to_train(train: Source) -> int:
 
 
 def _taker(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
-    """`train.take`, for samples as the network sees them. Few large images are read once, and not in each epoch."""
+    """`train.take`, for samples as the network sees them. A small set of large images is read once and cached."""
 
     def take(indices: np.ndarray) -> torch.Tensor:
         size = at_once(_BATCH_SIZE, train.sample_shape)
@@ -212,10 +212,10 @@ def _schedule(progress: float) -> float:
 
 @contextmanager
 def _own_torch_state() -> Iterator[None]:
-    """Set an own seed, grad mode and a single thread; the caller's are restored afterwards."""
+    """Set a fixed seed, grad mode and a single thread; the caller's are restored afterwards."""
     threads = torch.get_num_threads()
     with torch.inference_mode(False), torch.enable_grad(), seeded(_SEED):
-        torch.set_num_threads(1)  # another order of a sum gives other weights
+        torch.set_num_threads(1)  # a different summation order gives different weights
         try:
             yield
         finally:

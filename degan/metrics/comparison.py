@@ -32,10 +32,10 @@ def unfit(rows: Rows, side: str, part: str = "test") -> str:
 
 
 def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) -> Comparison | str:
-    """The comparison of the lone model with another, or why there is none.
+    """The comparison of the model trained alone with another, or why there is none.
 
     Args:
-        tick: as of `degan.metrics.paired.of_wholes`.
+        tick: as in `degan.metrics.paired.of_wholes`.
     """
     if reason := unfit(other, "together") or unfit(alone, "alone"):
         return reason
@@ -110,7 +110,7 @@ def _of_statistics(
 
 
 def _joined(statistics: Sequence[Statistic], sizes: Sequence[int]) -> Statistic:
-    """One statistic of the cases of several sites, one site after the other."""
+    """One statistic of the cases of several sites, concatenated."""
     if len(per_case := [one.values for one in statistics if isinstance(one, PerCase)]) == len(statistics):
         return PerCase(np.concatenate(per_case))
     wholes, starts = [_whole(one) for one in statistics], np.cumsum([0, *sizes])

@@ -38,7 +38,7 @@ _LARGE_CASE_BYTES = 2**20
 
 
 class _Known(NamedTuple):
-    """What the results of the metrics have shown: their keys, and the directions that objects among them state."""
+    """The keys that the metrics have returned, and the directions that torchmetrics objects declare."""
 
     keys: list[str]
     better: dict[str, Better]
@@ -65,10 +65,10 @@ class CustomMetrics:
         Args:
             network: in evaluation mode; it stays as it is.
             for_interval: only the statistic that ranks is needed, and it will be resampled.
-            may_pass_over: a classifier goes on without metrics that have never worked, and fail on these cases.
+            may_pass_over: a classifier continues without metrics that have never worked, and fail on these cases.
 
         Raises:
-            UsageError: a function fails, or returns something else than it should.
+            UsageError: a function fails, or returns an invalid result.
         """
         custom, found = task.custom_of(network), {}
         has_classes = task.has_classes(self._settings, cases.source.sample_shape)
@@ -107,7 +107,7 @@ class CustomMetrics:
         return found | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
 
     def _pass_over(self, error: UsageError) -> None:
-        """A classifier has its built-in metrics. Raises the error where the user has named the function."""
+        """Continue with a classifier's built-in metrics. Raises the error if the user has named the function."""
         if user_code.optional("metrics") is None:
             user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
         else:

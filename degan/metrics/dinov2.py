@@ -1,8 +1,8 @@
 """DINOv2-small as a feature network: the class token of a vision transformer, after its last norm.
 
 Sources: Oquab et al., "DINOv2", 2023 (the network); Stein et al., "Exposing flaws of generative model evaluation
-metrics", NeurIPS 2023 (its use for distances). Departures, for processors: the small network and not the large one, and
-small pictures at half the side. So the values compare with each other, and not with those of papers.
+metrics", NeurIPS 2023 (its use for distances). Departures, for speed on CPUs: the small network and not the large one,
+and small images at half the resolution. So the values are comparable with each other, and not with those of papers.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import torch.nn.functional as F
 from degan.models import pretrained
 
 PATCH, WIDTH, HEADS, LAYERS = 14, 384, 6, 12
-# Pictures up to `SMALL` pixels are seen at half of `SIDE`, in a quarter of the time.
+# Images up to `SMALL` pixels are resized to half of `SIDE`, in a quarter of the time.
 SIDE, SMALL = 224, 64
 # The side of the learned positions, in patches.
 POSITIONS = 37
 
 
 class Dinov2:
-    """The network on a device. Raises WeightsError: its weights are not to be had.
+    """The network on a device. Raises WeightsError: its weights are not available.
 
     Attributes:
         sha256: of the weights.
@@ -33,7 +33,7 @@ class Dinov2:
 
     @torch.no_grad()
     def features(self, images: torch.Tensor) -> torch.Tensor:
-        """Images (batch, 1 or 3, height, width) in [-1, 1] to float32 (batch, WIDTH) on the processor."""
+        """Images (batch, 1 or 3, height, width) in [-1, 1] to float32 (batch, WIDTH) on the CPU."""
         side = SIDE // 2 if max(images.shape[2:]) <= SMALL else SIDE
         images = F.interpolate(images.to(self._device, torch.float32), (side, side), mode="bicubic", antialias=True)
         tokens = self._embedded(pretrained.normalised(images.clamp(-1, 1)))

@@ -1,15 +1,15 @@
-"""How like the training pictures the samples are in DINOv2's features: as a set, and one by one.
+"""The similarity of samples to the training images in DINOv2's features: as a set, and one by one.
 
 | metric | what |
 | --- | --- |
-| fd{n}_dinov2 | the Frechet distance of n samples from the training pictures |
-| fd{n}_dinov2_floor | that of n real pictures, at most half of all, from the other real ones |
-| copies{n}_dinov2 | the share of the samples that are far nearer to a training picture than held-out pictures are |
-| copies{n}_dinov2_floor | the same share of the held-out pictures: data may have duplicates |
-| variety{n}_dinov2 | the median distance of a sample from the next one, over that of n real pictures |
-| searched_dinov2 | the share of the training pictures that these look at |
+| fd{n}_dinov2 | the Frechet distance of n samples from the training images |
+| fd{n}_dinov2_floor | that of n real images, at most half of all, from the other real ones |
+| copies{n}_dinov2 | the share of the samples that are far nearer to a training image than held-out images are |
+| copies{n}_dinov2_floor | the same share of the held-out images: data may have duplicates |
+| variety{n}_dinov2 | the median distance of a sample from its nearest neighbour, over that of n real images |
+| searched_dinov2 | the share of the training images that these metrics use |
 
-The distance rewards a generator that copies, so the two come together.
+The distance rewards a generator that copies, so it is always reported with the share of copies.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-# At most so many training and held-out pictures are looked at: a processor takes a minute for each thousand.
+# The most training and held-out images that are used: a CPU takes a minute for each thousand.
 TRAINING, HELD_OUT = 3000, 300
-# Large pictures take four times as long, and other workers wait meanwhile.
+# Large images take four times as long, and other workers wait meanwhile.
 LARGE_TRAINING = 1000
-# A copy is nearer to a training picture than this share of the median held-out picture's distance.
+# A copy is nearer to a training image than this share of the median held-out image's distance.
 COPY = 0.6
 PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
 
 class Likeness:
-    """The real pictures of one data set; their features are computed once, and kept in the cache folder.
+    """The real images of one dataset; their features are computed once, and kept in the cache folder.
 
     Attributes:
-        pairs: after `measure`: the samples that are nearest to a training picture, then these pictures.
+        pairs: after `measure`: the samples that are nearest to a training image, then these images.
         to_valid: after `measure`: the distance from the validation part; None without one.
     """
 
@@ -79,7 +79,7 @@ class Likeness:
     def measure(self, batches: Iterable[torch.Tensor]) -> dict[str, float]:
         """The metrics by name, of samples (batch, *sample_shape); NaN where the samples are not finite."""
         pieces = []
-        # Of the nearest samples: the distance, the place of the training picture, the sample.
+        # Of the nearest samples: the distance, the index of the training image, the sample.
         nearest: list[tuple[float, int, torch.Tensor]] = []
         for samples in (part for batch in batches for part in batch.split(BATCH_SIZE)):
             pieces.append(self._network.features(samples))

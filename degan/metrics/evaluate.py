@@ -36,11 +36,11 @@ from degan.training import device_memory
 
 log = logging.getLogger(__name__)
 
-# A distance from fewer test samples for each feature says little: their covariance is nearly singular, and even real
+# A distance from fewer test samples for each feature is unreliable: their covariance is nearly singular, and even real
 # samples are far from them. Real digits measure 1 against 360 test digits, 2 against 128, 4 against 64, 19 against 16;
 # digits of half the classes measure 22 against 360.
 PER_FEATURE = 2
-# Generated samples that are measured where the settings name no number.
+# Generated samples that are measured unless the settings give a number.
 SAMPLES, DINOV2_SAMPLES = 5000, 500
 
 _BATCH_SIZE = 250
@@ -67,7 +67,7 @@ class Evaluator:
         settings: the experiment's; `data`, `model.image_size`, `run.evaluate_samples` and `run.metrics` are read.
         inception: a weights file for the `fid{n}_inception` metrics (see `degan.metrics.inception`).
         device: where the feature networks run.
-        train: the data set's training part, if the caller has loaded it; otherwise loaded when needed.
+        train: the dataset's training part, if the caller has loaded it; otherwise loaded when needed.
         valid: the validation part, against which the metrics that rank are measured too.
 
     Attributes:
@@ -119,12 +119,12 @@ class Evaluator:
 
     @cached_property
     def sample_shape(self) -> tuple[int, ...]:
-        """Of one sample of the data set, (C, H, W) or (2,)."""
+        """Of one sample of the dataset, (C, H, W) or (2,)."""
         return self._test.sample_shape
 
     @cached_property
     def classes(self) -> int:
-        """How many classes the data set has."""
+        """How many classes the dataset has."""
         return len(self._test.classes)
 
     @device_memory.in_evaluation
@@ -138,7 +138,7 @@ class Evaluator:
 
         Raises:
             ValueError: samples of another shape.
-            DataError: the data set cannot be read, or has fewer than 2 test samples (at the first call).
+            DataError: the dataset cannot be read, or has fewer than 2 test samples (at the first call).
             CacheError: the classifier's cache cannot be used (at the first call).
         """
         standards = self._standards
@@ -167,7 +167,7 @@ class Evaluator:
         return [replace(first, seconds=time.perf_counter() - began), *others]
 
     def _measure(self, name: str, kind: Kind, network: Network, samples: Features | None, seen_s: float) -> Metric:
-        """A metric of samples whose features have taken `seen_s`; NaN without features."""
+        """One metric; `seen_s` is the time that the features took. NaN without features."""
         began, standard = time.perf_counter(), self._standards[network]
         function: Callable[[Evidence], float] = getattr(measures, kind.family)
 
@@ -199,10 +199,10 @@ class Evaluator:
         return [replace(distance, valid=self._likeness.to_valid), *others]
 
     def _batch_sizes(self, total: int) -> list[int]:
-        """The counts in which so many samples are asked for."""
+        """The batch sizes in which `total` samples are requested."""
         size = at_once(_BATCH_SIZE, self.sample_shape)
         if self._settings.conditional:
-            # The classes come in turn, from the first one on in each batch.
+            # Classes are round-robin, and restart in each batch.
             size = self.classes * max(1, size // self.classes)
         return [min(size, total - start) for start in range(0, total, size)]
 
@@ -212,7 +212,7 @@ class Evaluator:
         """The Gaussian of generated samples' features, from the network of `score`; None where some are not finite.
 
         Args:
-            sample: as of `evaluate`; called for `count` samples in all.
+            sample: as in `evaluate`; called for `count` samples in all.
         """
         generated, _ = self._look_at_generated(sample, count, self._networks[-1:])
         return generated[self._networks[-1]].gaussian if generated else None
@@ -234,7 +234,7 @@ class Evaluator:
         train = self._train if self._train is not None else load(data, self._settings.image_size, "train")
         self._train = None
         train.check_unchanged(test.data_digest)
-        # Both are kept from here on, and the test part is not.
+        # Cache both before the test part is released.
         _ = self.classes, self.sample_shape
         del self._test
         self._classifier = classifier.obtain(train).to(self._device)
@@ -265,7 +265,7 @@ class Evaluator:
         """Features by network, none where a sample is not finite; and seconds by network, sampling included."""
         pieces: dict[Network, list[Features]] = {network: [] for network in networks}
         seconds = dict.fromkeys(networks, 0.0)
-        _ = self._standards  # They have the classifier.
+        _ = self._standards  # This also loads the classifier.
         for count in self._batch_sizes(total):
             began = time.perf_counter()
             samples = sample(count)

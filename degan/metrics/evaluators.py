@@ -1,4 +1,4 @@
-"""The evaluator of an experiment's kind of learner, and what it makes of a learner."""
+"""Chooses the evaluator for an experiment, and measures a learner's utility."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def evaluator_of(
 
 
 def conditional(learner: Learner) -> Conditional | None:
-    """The learner's generator, if that draws by class."""
+    """The learner's generator, if it is conditional."""
     found = learner.by_class()
     return None if found is None else Conditional.of(*found)
 

@@ -4,7 +4,7 @@
 
 The last trace is the sum of the singular values of F_a^T F_b for any factors A = F_a F_a^T, B = F_b F_b^T:
 A B has the eigenvalues of (F_a^T F_b)(F_a^T F_b)^T. The factors come from symmetric eigenvalue problems,
-with eigenvalues at rounding level dropped. The common codes use `sqrtm(A @ B)`. Unlike that, this sum never
+with eigenvalues at rounding level dropped. Common implementations use `sqrtm(A @ B)`. Unlike that, this sum never
 gives complex numbers, needs no offset on the diagonal for singular covariances (fewer samples than
 features, or features that are always zero), and does not take the root of a rounding error.
 
@@ -41,7 +41,7 @@ class Gaussian:
 
 
 def fit(features: np.ndarray) -> Gaussian:
-    """Mean and unbiased covariance (n - 1 below) of features `(n, d)`, any float type, n >= 2.
+    """Mean and unbiased covariance (divided by n - 1) of features `(n, d)`, any float type, n >= 2.
 
     Raises:
         ValueError: the features are not two-dimensional, or have fewer than 2 rows.
@@ -57,7 +57,7 @@ def fit(features: np.ndarray) -> Gaussian:
 def distance(a: Gaussian, b: Gaussian) -> float:
     """The squared Frechet distance, >= 0, in the features' squared unit; known as FID.
 
-    Not a number where a mean or covariance is not finite.
+    NaN where a mean or covariance is not finite.
 
     Raises:
         ValueError: the two have different numbers of features.

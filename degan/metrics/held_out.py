@@ -1,4 +1,4 @@
-"""Whether a dataset is enough for the utility and the verdict. Checked before training, so that no run is wasted."""
+"""Whether a dataset is large enough for the utility and the verdict. Checked before training starts."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Inception-v3 features (pool3, 2048 values), by torch-fidelity, from a weights file that the user brings.
+"""Inception-v3 features (pool3, 2048 values), by torch-fidelity, from a weights file that the user supplies.
 
 The network is the port of TensorFlow's of 2015, by which published Frechet distances are measured. An image is resized
-as there, and its pixels are whole bytes. The file is pt_inception-2015-12-05-6726825d.pth of pytorch-fid, or
+as there, and its pixels are rounded to bytes. The file is pt_inception-2015-12-05-6726825d.pth of pytorch-fid, or
 weights-inception-2015-12-05-6726825d.pth of torch-fidelity, which have the same weights. It is read without unpickling
 objects.
 """
@@ -29,7 +29,7 @@ class InceptionFeatures:
 
     Args:
         path: a state dict, saved by torch or as safetensors.
-        device: the device of the computations.
+        device: where the network runs.
 
     Attributes:
         sha256: of the file.
@@ -91,5 +91,5 @@ def _read(path: Path) -> dict[str, torch.Tensor]:
         raise WeightsError(f"{path}: not a state dict ({type(error).__name__}); {_WANTED}") from None
     if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
         raise WeightsError(f"{path}: not a state dict; {_WANTED}")
-    # An OrderedDict of a module has a version, with which torch would miss the counters that older files lack.
+    # An OrderedDict of a module has a version, with which torch would require counters that older files lack.
     return dict(state)

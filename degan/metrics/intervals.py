@@ -58,7 +58,7 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
         return (mean - quantile * math.sqrt(variance), mean + quantile * math.sqrt(variance)) if variance else None
     if count == len(values):
         return of_share(mean, count)
-    # Without a variance, all cases of a patient may be one.
+    # Without a variance, assume that a patient's cases are perfectly correlated.
     effective = mean * (1 - mean) / variance if variance else len(values) ** 2 / float(np.square(sizes).sum())
     return of_share(mean, min(effective, len(values)) * (float(ndtri(_UPPER)) / quantile) ** 2)
 

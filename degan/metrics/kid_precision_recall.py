@@ -1,4 +1,4 @@
-"""Distances beside the Frechet distance: of all moments (KID), and of each sample to its nearest ones.
+"""KID, and the nearest-neighbour metrics precision, recall, density and coverage.
 
 | name | question | best |
 | --- | --- | --- |
@@ -26,7 +26,7 @@ import numpy as np
 OF_PRECISION, OF_DENSITY = 3, 5
 # Rows of a matrix of distances that are in memory at once.
 ROWS = 1000
-# Of a squared distance, as a part of the squares that it is the difference of.
+# The rounding error of a squared distance, relative to the squared norms.
 ROUNDING = 1e-13
 
 
@@ -34,7 +34,8 @@ def kid(generated: np.ndarray, real: np.ndarray) -> float:
     """The unbiased estimate of the squared maximum mean discrepancy, with the kernel (x y / d + 1)^3.
 
     Args:
-        generated, real: features, float (n, d) and (m, d), each with 2 rows or more. So for all functions here.
+        generated, real: features, float (n, d) and (m, d), each with 2 rows or more. The same holds for all functions
+            here.
     """
     within = [_kernel_sum(one, one, True) / (len(one) * (len(one) - 1)) for one in (generated, real)]
     return sum(within) - 2 * _kernel_sum(generated, real, False) / (len(generated) * len(real))
@@ -66,18 +67,18 @@ def _reach(samples: np.ndarray, k: int) -> np.ndarray:
 
 
 def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
-    """The squared distances of some rows after the other to all samples of the other set."""
+    """The squared distances to all samples of the other set, in blocks of rows."""
     wide, squares = other.astype(np.float64), (other.astype(np.float64) ** 2).sum(axis=1)
     for start in range(0, len(one), ROWS):
         rows = one[start : start + ROWS].astype(np.float64)
         together = (rows**2).sum(axis=1)[:, None] + squares
         far = together - 2 * rows @ wide.T
-        # Equal samples are at no distance; a rounding would put them outside of a neighbourhood without width.
+        # Equal samples have distance 0; rounding would put them outside a neighbourhood of radius 0.
         yield np.where(far < ROUNDING * together, 0.0, far)
 
 
 def _kernel_sum(one: np.ndarray, other: np.ndarray, is_same: bool) -> float:
-    """The sum of the kernel over all pairs; of one set without those of a sample with itself."""
+    """The sum of the kernel over all pairs; within one set, without the diagonal."""
     wide, total = other.astype(np.float64), 0.0
     for start in range(0, len(one), ROWS):
         total += float(((one[start : start + ROWS].astype(np.float64) @ wide.T / one.shape[1] + 1) ** 3).sum())

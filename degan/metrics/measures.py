@@ -4,7 +4,7 @@ The function of a generator's metric gets `Evidence`, and that of a classifier's
 same function, with real training samples in the place of generated ones. All labels in `Evidence` are those that the
 metrics' classifier gives, so an error of that classifier is on both sides.
 
-The metrics on DINOv2's features share one search for nearest pictures, and are in `degan.metrics.dinov2_metrics`.
+The metrics on DINOv2's features share one search for nearest images, and are in `degan.metrics.dinov2_metrics`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 
 from degan.metrics import frechet, kid_precision_recall
 
-# A class counts as covered from this part of its share in the test set. High enough that blurred samples of other
+# A class counts as covered from this fraction of its share in the test set. High enough that blurred samples of other
 # classes, which the classifier takes for this class, do not count. Low enough for a class that is learnt late.
 COVERED = 0.1
 
@@ -37,7 +37,7 @@ class Features:
 
 @dataclass(frozen=True)
 class Evidence:
-    """One network's features of generated samples and of the whole test set; the data set has so many classes."""
+    """One network's features of generated samples and of the whole test set; and the dataset's number of classes."""
 
     generated: Features
     reference: Features
@@ -48,7 +48,7 @@ class Evidence:
         """The values of as many test samples as there are generated ones, at most."""
         real = self.reference.values
         count = min(len(self.generated.values), len(real))
-        # From all over the test part, which may be sorted.
+        # Evenly spaced over the test part, which may be sorted.
         return real[np.arange(count) * len(real) // count]
 
     def counts(self, features: Features) -> np.ndarray:
@@ -58,7 +58,7 @@ class Evidence:
 
 @dataclass(frozen=True)
 class Answers:
-    """What a classifier says of n test samples.
+    """A classifier's predictions for n test samples.
 
     Attributes:
         labels, predicted: int64 `(n,)`.
@@ -76,7 +76,7 @@ class Answers:
         return int(self.scores.shape[1])
 
     def at(self, places: np.ndarray) -> Answers:
-        """The answers at these places."""
+        """The predictions at these indices."""
         return Answers(self.labels[places], self.predicted[places], self.is_right[places], self.scores[places])
 
 
@@ -131,7 +131,7 @@ def cover(evidence: Evidence) -> float:
 
 
 def accuracy(answers: Answers) -> float:
-    """The share that is classified correctly."""
+    """The fraction of correct predictions."""
     return float(answers.is_right.mean())
 
 
@@ -165,7 +165,7 @@ def auroc(answers: Answers) -> float:
 
 
 def confusion(answers: Answers) -> list[list[int]]:
-    """How many test samples of each class, in rows, were taken for each class."""
+    """How many test samples of each class, in rows, were predicted as each class."""
     counts = np.zeros((answers.classes, answers.classes), dtype=np.int64)
     np.add.at(counts, (answers.labels, answers.predicted), 1)
     return [row.tolist() for row in counts]

@@ -19,7 +19,7 @@ class Metric:
         seconds: the time of the metric, with the pass over the samples that metrics of one network share.
         weights_sha256: of the Inception weights file, where the metric uses it.
         details: more fields of its line in metrics.jsonl, such as the number of cases.
-        valid: of a generator's distance or utility, the same on the validation part; None without one.
+        valid: a generator's distance or utility on the validation part; None without one.
     """
 
     name: str

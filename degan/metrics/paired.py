@@ -6,8 +6,8 @@ contains the bootstrap's percentile interval. The degrees of freedom fall where 
 with rare events (Satterthwaite's approximation).
 
 Both have two pseudo-observations of the usual size of a difference, one in favour of each model. They keep the interval
-wide where few patients differ, or all alike. Where both sides were trained with several seeds, the variance between the
-seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
+wide where few patients differ, or all differ equally. Where both sides were trained with several seeds, the variance
+between the seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from scipy.special import stdtrit
 from degan.metrics.rows import WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
-# With fewer patients even a difference in the same direction for all of them has a chance above 5%.
+# With fewer patients even a difference in the same direction for all of them has a probability above 5%.
 LEAST_PATIENTS = 6
 RESAMPLES = 200
 # The jackknife leaves out groups of patients where there are more.
 _MOST_GROUPS = 50
-# A metric that needs an event is undefined in more resamples than this with fewer than five patients who have one.
+# With fewer than five patients who have an event, a metric that needs one is undefined in more resamples than this.
 _MOST_UNDEFINED = 0.01
 _SEED = 1021
 
@@ -76,7 +76,7 @@ def of_wholes(
 
     Args:
         patients: integers `(n,)`.
-        tick: called before each resample; may raise to end the work.
+        tick: called before each resample; may raise to cancel.
     """
     random, difference = np.random.default_rng(_SEED), together.value - alone.value
     _, patient = np.unique(patients, return_inverse=True)

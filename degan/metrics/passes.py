@@ -1,12 +1,12 @@
-"""A pass of the model over some cases, on any of which a user's function can then be called without another pass.
+"""Caches a forward pass, so that a user's function can be called on any subset of its cases without another pass.
 
 A metric of all cases, the test whether it is a mean over cases, and an interval all call the function on other sets of
 cases than the batches. The model still sees each case once, in a batch of the usual size:
 
 * For `function(outputs, targets)` the rows of both are kept, on the CPU.
 * For `function(model, batch)` the items are kept, with the inputs and outputs of the model's calls. A later call with
-  the same inputs returns the kept outputs; any other call runs the model. So does a call that leaves something
-  behind, in an attribute or through a hook.
+  the same inputs returns the kept outputs; any other call runs the model. So does a call with a side effect, on an
+  attribute or through a hook.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from degan.errors import UsageError
 
 # Test-time augmentation calls the model a few times; a sliding window calls it too often to keep all.
 _MOST_CALLS = 4
-# A pass over all cases at once needs about so many times the memory of its inputs.
+# A pass over all cases at once needs about this multiple of the memory of its inputs.
 _ACTIVATIONS = 32
 _CPU = torch.device("cpu")
 
@@ -111,7 +111,7 @@ class OutputsPass:
         return bytes_of(self.rows.leaves)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
-        """The function's result for the cases at these places, or for all. Raises UsageError: it fails."""
+        """The function's result for the cases at these indices, or for all. Raises UsageError: it fails."""
         return self.function(*self.rows.at(np.arange(self.count) if places is None else places))
 
     def joined(self, passes: Sequence[Any]) -> OutputsPass:
@@ -166,7 +166,7 @@ class BatchPass:
         return kept + bytes_of(self.items) * (1 if self.calls else _ACTIVATIONS)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
-        """As of `OutputsPass`."""
+        """As in `OutputsPass`."""
         if places is None and isinstance(self.result, UsageError):
             raise self.result
         if places is None and isinstance(self.result, tuple):
@@ -177,7 +177,7 @@ class BatchPass:
             return self.function(batch)
 
     def joined(self, passes: Sequence[Any]) -> BatchPass:
-        """As of `OutputsPass`."""
+        """As in `OutputsPass`."""
         if not all(isinstance(one, BatchPass) for one in passes):
             raise UnequalError
         items = [item for one in passes for item in one.items]
@@ -209,7 +209,7 @@ class BatchPass:
 
 
 def _replay(calls: list[Call], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
-    """The outputs of the first of the calls that had these inputs, which is then used up; else those of the model."""
+    """The outputs of the first of the calls that had these inputs, which is then consumed; else those of the model."""
     leaves, structure = tree_flatten(inputs)
     for number, call in enumerate(calls):
         is_alike = call.module is module and call.inputs.structure == structure
@@ -238,7 +238,7 @@ def _are_equal(first: Any, second: Any) -> bool:
 
 
 def _attributes(module: nn.Module) -> list[tuple[Any, int]]:
-    """What shows that a pass has left something in a module or its layers, as an auxiliary loss does."""
+    """A snapshot that reveals a pass's side effects on a module or its layers, such as a stored auxiliary loss."""
     values = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(recurse=False)))
     return [(value, len(value) if isinstance(value, list | dict) else 0) for value in values]
 
@@ -253,7 +253,7 @@ def _has_inner_hooks(module: nn.Module) -> bool:
 
 
 class _Interceptor:
-    """Stands for a module's `forward`; `outermost` has the interceptor whose call is running."""
+    """Replaces a module's `forward`; `outermost` has the interceptor whose call is running."""
 
     def __init__(self, module: nn.Module, handle: Handler, outermost: list[_Interceptor]):
         self._module, self._forward, self._handle, self._outermost = module, module.forward, handle, outermost

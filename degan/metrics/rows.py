@@ -21,7 +21,7 @@ from degan.metrics.measures import Answers
 
 @dataclass(frozen=True)
 class Cases:
-    """The samples of a part that are evaluated; `numbers` are their places in `source`."""
+    """The samples of a part that are evaluated; `numbers` are their indices in `source`."""
 
     source: Source
     numbers: np.ndarray
@@ -36,12 +36,12 @@ class Cases:
 
     @property
     def patients(self) -> np.ndarray:
-        """Integers (n,), equal for the cases of one patient; a case without a patient is its own."""
+        """Integers (n,), equal for the cases of one patient; a case without a patient counts as one."""
         return self.numbers if self.source.groups is None else np.asarray(self.source.groups[self.numbers])
 
     @property
     def counts(self) -> dict[str, int]:
-        """How many cases and patients there are, by these words."""
+        """The counts under the keys `cases` and `patients`."""
         return {"cases": len(self), "patients": len(np.unique(self.patients))}
 
     def batches(self, size: int) -> list[np.ndarray]:
@@ -69,7 +69,7 @@ class WholeSet:
     """A function of all cases at once.
 
     Attributes:
-        on: the function of the cases at these places, which may repeat; NaN where it is undefined for them.
+        on: the function of the cases at these indices, which may repeat; NaN where it is undefined for them.
         is_random: whether it draws random numbers, so that leaving out one case changes the others' values.
     """
 
@@ -80,7 +80,7 @@ class WholeSet:
 
 @dataclass(frozen=True)
 class BatchMean:
-    """The mean of a function over batches; `why` says why it is not that of the whole part, and how to mend that."""
+    """The mean of a function over batches; `why` explains why it is not the whole part's value, and the fix."""
 
     value: float
     why: str

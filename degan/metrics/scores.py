@@ -1,4 +1,4 @@
-"""What a script hands to `degan.score`, as the statistics of `degan.metrics.rows`.
+"""What a script passes to `degan.score`, as the statistics of `degan.metrics.rows`.
 
 The cases are sorted by patient, so that two models are paired by patient in whatever order a loader has read them.
 """
@@ -95,7 +95,7 @@ class Scores:
         return first.value if kind_of(name).better == "lower" else -first.value
 
     def metrics(self, is_test: bool) -> list[Metric]:
-        """The records. Those of validation cases have their own names and rank nothing, so none passes for a test."""
+        """The records. Validation records have their own names and rank nothing, so they cannot pass for tests."""
         counts = self.rows.cases.counts
         found = []
         for name, one in self.statistics.items():
@@ -113,7 +113,7 @@ def scores_of(
     patients: Any = None,
     better: Mapping[str, Better] | None = None,
 ) -> Scores:
-    """The arguments are those of `degan.score`. Raises UsageError; an error of the user's function passes."""
+    """The arguments are those of `degan.score`. Raises UsageError; errors of the user's function propagate."""
     stated: dict[str, Better] = {}
     if targets is None and metrics is None:
         if not isinstance(outputs, Mapping) or not outputs:
@@ -322,7 +322,7 @@ def _shaped(name: str, values: np.ndarray, count: int) -> np.ndarray:
 def _named(
     statistics: dict[str, PerCase | WholeSet], stated: Mapping[str, Better], better: Mapping[str, Better] | None
 ) -> dict[str, PerCase | WholeSet]:
-    """With the direction of each. None is assumed."""
+    """The statistics under names that carry their direction, which is never guessed."""
     better = {} if better is None else better
     if not statistics:
         raise _refusal('the metrics return nothing; return numbers by name: {"dice": dice}')

@@ -37,13 +37,13 @@ from degan.training.random_generators import seeded
 from degan.training.task import has_classes
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 
-# Of built-in networks, whose memory is known.
+# For built-in networks, whose memory use is known.
 _BATCH_SIZE = 250
 _REHEARSED_BATCHES = 16
-# Of the choice of test samples: the same in every run, so that runs can be compared.
+# Selects the test samples; the same in every run, so that runs can be compared.
 _SEED = 1013
 
-# A network in evaluation mode. A mere function from samples to logits gets the built-in metrics alone.
+# A network in evaluation mode. A plain function from samples to logits gets only the built-in metrics.
 Model = Callable[[torch.Tensor], torch.Tensor]
 
 
@@ -51,8 +51,8 @@ class TaskEvaluator:
     """Measures the models of one experiment, by the built-in metrics and by the user's functions.
 
     Args:
-        train: the dataset's training part, if the caller has loaded it; the other parts must be of the same reading.
-        generators: the random generators of the user's code, beside the global ones.
+        train: the dataset's training part, if the caller has loaded it; the other parts must come from the same load.
+        generators: the random generators of the user's code, besides the global ones.
 
     Attributes:
         newest_confusion: as `measures.confusion`, of the newest `evaluate`; None before the first.
@@ -111,7 +111,7 @@ class TaskEvaluator:
 
     @device_memory.in_evaluation
     def rows(self, model: Model, cases: Cases, for_interval: bool = False) -> Rows:
-        """A model on some cases, at least one. A metric of the user's takes the place of a built-in one of its name.
+        """A model on some cases, at least one. A custom metric replaces a built-in one of the same name.
 
         Args:
             for_interval: only the statistic that ranks is needed; resample it within `isolated`.
@@ -143,7 +143,7 @@ class TaskEvaluator:
     def evaluate(self, model: Model, cases: Cases | None = None) -> list[Metric]:
         """All metrics on these cases, or on the test cases; none without cases. Raises as `rows`.
 
-        The first metric has the time of all.
+        The first metric carries the total time.
         """
         cases = self.test if cases is None else cases
         if not len(cases):
@@ -185,7 +185,7 @@ class TaskEvaluator:
 
 
 def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
-    """What a figure rests on."""
+    """The case counts and caveats of a metric."""
     details: dict[str, Any] = dict(cases.counts)
     if isinstance(statistic, PerCase) and statistic.left_out:
         details["left_out"] = statistic.left_out
@@ -195,7 +195,7 @@ def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
 
 
 def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
-    """What a classifier says of the cases. Raises ValueError: logits of another shape."""
+    """A classifier's predictions for the cases. Raises ValueError: logits of another shape."""
     pieces, classes = [], len(cases.source.classes)
     for numbers in batches:
         pieces.append(_outputs(model, cases.source.take(numbers)))
@@ -210,7 +210,7 @@ def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
     return measures.Answers(
         labels=labels,
         predicted=predicted,
-        # A logit that is not finite gives no answer.
+        # A case with a non-finite logit counts as wrong.
         is_right=(predicted == labels) & torch.isfinite(logits).all(dim=1).numpy(),
         # A sum in sorted order, so that rounding breaks no tie between two samples.
         scores=(logits - logits.sort(dim=1).values.logsumexp(dim=1, keepdim=True)).numpy(),

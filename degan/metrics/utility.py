@@ -2,10 +2,10 @@
 
 This is GAN-train of Shmelkov et al., "How good is my GAN?" (ECCV 2018). The classifier starts from random weights, so
 it needs no download and shares no features with any discriminator. Its architecture and schedule are the same for all
-data, so that results compare. It trains in a few seconds on a CPU, and draws the same numbers on any device.
+data, so that results are comparable. It trains in a few seconds on a CPU, and draws the same numbers on any device.
 
 All random numbers come from the `seed` argument. The global generators are neither read nor changed, so a measurement
-never changes a training in the same process.
+never affects training in the same process.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn
 
 
 def _shifted(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:
-    """A batch of images, shifted by a few pixels. They are not mirrored: that can change the class, as of b and d."""
+    """A batch of images, shifted by a few pixels. They are not mirrored: that can change the class, as with b and d."""
     if batch.ndim != 4:
         return batch
     height, width = batch.shape[2:]

@@ -37,7 +37,7 @@ class Conditional(NamedTuple):
     """A conditional generator.
 
     Attributes:
-        classes: the labels that it can draw.
+        classes: the labels that it can generate.
         draw: `(count, random generator, label)` to that many samples of the class.
     """
 
@@ -83,7 +83,7 @@ class UtilityEvaluator:
         """The metrics; NaN where a sample is not finite.
 
         Args:
-            shard: the worker's real data, for the same classifier beside; None where the generator is no worker's.
+            shard: the worker's real data, for a reference classifier; None if the generator belongs to no worker.
             seed: of the latents.
         """
         samples = self._draw(generator, self._per_class(generator), seed)
@@ -105,7 +105,7 @@ class UtilityEvaluator:
     def together(self, shard: Shard, generator: Conditional, seed: int) -> nn.Module | None:
         """The classifier after training on the shard and on samples; None where a sample is not finite."""
         real = self._read(shard)
-        # A large shard must not drown the classes that only the samples have.
+        # A large shard must not outweigh the classes that only the samples have.
         like_real = min(len(real.labels) // len(real.labels.unique()), _SEEN // len(generator.classes))
         made = self._draw(generator, max(self._per_class(generator), like_real), seed)
         if made is None:
@@ -167,6 +167,6 @@ class UtilityEvaluator:
 
 @contextlib.contextmanager
 def _undisturbed(seed: int = 0) -> Iterator[None]:
-    """Custom datasets and networks may draw from the global generators; training continues as if they had not."""
+    """Custom datasets and networks may draw from the global generators; their states are restored afterwards."""
     with seeded(seed), libraries_seeded(seed):
         yield

@@ -33,7 +33,7 @@ SMALL_BYTES = 32 * 2**20
 # Joining the rows and selecting from them copies them, and other workers may share the host.
 _SHARE_OF_MEMORY = 1 / 8
 _USUAL_MEMORY_BYTES = 8 * 2**30
-# A function of (model, batch) on so few cases is tried on each; on more, one call on all is quicker.
+# A function of (model, batch) is tried on each case up to this number; above it, one call on all is faster.
 _FEW_CASES = 256
 _RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
 _SHUFFLED_BATCHES = 32
@@ -50,7 +50,7 @@ class Function(Protocol):
     """A user's function with its model.
 
     Attributes:
-        is_loss: a loss that is NaN for one case is NaN, and one that draws noise is taken for a mean over cases.
+        is_loss: a loss that is NaN for one case is NaN overall, and a stochastic loss is treated as a mean over cases.
         fix: how the user gets the whole part's value where the cases do not fit.
     """
 
@@ -64,7 +64,7 @@ class Function(Protocol):
         """One pass over these items. Raises UnequalError: several do not form a batch; UsageError."""
 
     def values(self, result: Any, count: int) -> Values:
-        """A result of the function for so many cases. Raises UsageError: it is malformed."""
+        """A result of the function for `count` cases. Raises UsageError: it is malformed."""
 
 
 def measure(function: Function, cases: Cases, batch_size: int, for_interval: bool = False) -> dict[str, Statistic]:
@@ -74,7 +74,7 @@ def measure(function: Function, cases: Cases, batch_size: int, for_interval: boo
 
 @dataclass
 class _Stream:
-    """What the batches have shown.
+    """The results collected batch by batch.
 
     Attributes:
         values: by key, for each batch the values of its cases, as long as the key may be a mean over cases.
@@ -134,7 +134,7 @@ class _Measurement:
         return PerCase(np.full_like(values, math.nan) if is_diverged else values)
 
     def _passes(self) -> Iterator[Pass]:
-        """The passes over all cases in order; cases of unequal size go one by one."""
+        """The passes over all cases in order; cases of unequal size are run one by one."""
         for numbers in self._cases.batches(self._batch_size):
             before = torch.get_rng_state()
             items = self._function.items(numbers)
@@ -173,7 +173,7 @@ class _Measurement:
         }
 
     def _whole_or_why(self, stream: _Stream) -> tuple[dict[str, Statistic] | None, str]:
-        """The values of one call on all cases, or why there are none. Raises UsageError: nor has every batch one."""
+        """The values of one call on all cases, or why there are none. Raises UsageError: a batch fails too."""
         try:
             return self._at_once(_SHARE_OF_MEMORY * (memory.free_bytes() or _USUAL_MEMORY_BYTES)), ""
         except (UnequalError, MemoryError) as error:
@@ -252,9 +252,9 @@ class _Measurement:
         return True
 
     def _fail_when_shuffled(self, means: Values) -> set[str]:
-        """The keys that are no mean over the cases of shuffled batches.
+        """The keys that are not a mean over the cases of shuffled batches.
 
-        A recall is such a mean in every batch of one class, as a part that is sorted by class has them.
+        A recall is such a mean in every batch of one class, which occur in a part that is sorted by class.
         """
         failed: set[str] = set()
         order = np.random.default_rng(0).permutation(len(self._cases))
@@ -330,7 +330,7 @@ def _cropped(items: Sequence[Any]) -> list[Any]:
 
 @contextlib.contextmanager
 def _quietly() -> Iterator[None]:
-    """Libraries warn of metrics that are undefined for single cases and small samples, which the user has not asked."""
+    """Libraries warn about metrics that are undefined for the single cases and small samples that degan probes."""
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")
         yield

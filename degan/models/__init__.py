@@ -1,9 +1,9 @@
-"""Generators and discriminators, one file a pair, found by the tag of their settings.
+"""Generators and discriminators, one file for each pair, selected by the tag of their settings.
 
 Every pair keeps the same contract. Generator: latents (batch, latent) -> samples (batch,
 *sample_shape), images in [-1, 1]; its `latent` is the expected size. Discriminator: samples ->
 logits (batch,), or (batch, patches).
-Layers are named and drawn in a fixed order, so the same seed gives the same weights.
+Layers are named and initialised in a fixed order, so the same seed gives the same weights.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     Args:
         settings: the model block of an experiment; its tag picks the pair.
         sample_shape: (channels, height, width) with 1 or 3 channels. It decides, and not `settings.image_size`, because
-            an own dataset has its own size. (2,) for points, which only `mlp` supports.
+            a custom dataset has its own size. (2,) for points, which only `mlp` supports.
         classes: of a conditional run, for a custom network that takes the labels itself.
 
     Raises:
         SettingsError: the model cannot make samples of this shape.
-        UsageError: an own network fails, or gives another shape.
+        UsageError: a custom network fails, or returns another shape.
     """
     if isinstance(settings, OwnModel):
         return custom.build(settings, tuple(sample_shape), classes)
@@ -70,7 +70,7 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
 
 
 def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
-    """The settings for images of this size. Raises SettingsError: the model makes others only."""
+    """The settings for images of this size. Raises SettingsError: the model does not support it."""
     sizes = get_args(get_type_hints(type(settings))["image_size"])
     if sizes and (height != width or height not in sizes):
         name, known = settings.__struct_config__.tag, " or ".join(f"{side} x {side}" for side in sizes)
@@ -85,13 +85,13 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
     """The networks of an experiment: those of `build`, with the spectral norm and the classes where it asks for them.
 
     Source: Miyato et al. 2018 (arXiv:1802.05957) for the spectral norm: each weight of the discriminator is divided by
-    its largest singular value, which one step of a power iteration in each pass follows.
+    its largest singular value, which is tracked by one power iteration in each pass.
 
     Args:
-        classes: of the data; not read by a pair without classes.
+        classes: of the data; ignored by an unconditional pair.
 
     Raises:
-        SettingsError, UsageError: as of `build`.
+        SettingsError, UsageError: as in `build`.
     """
     if isinstance(settings.gan, PrivateGenerator):
         return private_generator.build(sample_shape, classes)
@@ -103,7 +103,7 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
             discriminator.tell_classes(classes)
             _add_class_parts(settings, generator, sample_shape, classes)
         return generator, discriminator
-    # A custom network may be on a device; what is added here follows it.
+    # A custom network may be on a device; the layers added here are moved there too.
     devices = device_of(generator), device_of(discriminator)
     if settings.regularisation.spectral_norm:
         for name, layer in list(discriminator.named_modules()):

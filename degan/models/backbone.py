@@ -4,7 +4,7 @@ Each BatchNorm layer is folded into its convolution. So the network has no runni
 training and in evaluation, also when it is fine-tuned at sites whose images differ.
 
 Source: He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016). Departure: the dense layer reads all four
-stages, because the early ones carry over better to images that are unlike ImageNet's.
+stages, because the early ones transfer better to images that are unlike ImageNet's.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Backbone(nn.Module):
         return torch.cat(pooled, dim=1)
 
     def read(self, name: str) -> str:
-        """Take the weights of this name on the hub; returns the SHA-256 of their file. Raises WeightsError."""
+        """Load the weights of this name from the hub; returns the SHA-256 of their file. Raises WeightsError."""
         tensors, digest = pretrained.load(name)
         refusal = WeightsError(
             f"classifier.features: {name} is not a ResNet-18 with torchvision's parameter names; choose one"
@@ -97,7 +97,7 @@ class PretrainedNetwork(nn.Module):
     Attributes:
         digest: of the pretrained weights; "" before `read`.
         is_frozen: whether the backbone keeps them.
-        uses_cache: whether a frozen backbone's features come from `degan.models.feature_cache`, which no trace sees.
+        uses_cache: whether a frozen backbone's features come from `degan.models.feature_cache`, which cannot be traced.
     """
 
     def __init__(self, classes: int, fine_tune: bool):

@@ -11,7 +11,7 @@ from torch import nn
 from degan.models.class_statistics import calibrated, class_shares
 from degan.models.conditional import called, in_turn
 
-# The digits of a latent beyond this factor choose the member. They are independent of what the latent draws.
+# The fractional part of a latent times this factor selects the member. It is independent of the sample's content.
 FINE = 1024.0
 
 
@@ -41,7 +41,7 @@ class ClassMixture(nn.Module):
         chosen = (bounds[:, :-1] <= uniform * bounds[:, -1:]).sum(dim=1)
 
         if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
-            # An exported graph has no shapes that depend on values, so every member draws every sample.
+            # An exported graph has no shapes that depend on values, so every member generates every sample.
             drawn = torch.stack([called(member, latents, labels) for member in self.members], dim=1)
             return drawn[torch.arange(latents.shape[0]), chosen]
         rows = [torch.where(chosen == number)[0] for number in range(len(self.members))]

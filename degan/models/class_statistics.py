@@ -1,10 +1,10 @@
-"""Class statistics: each class is drawn with the BatchNorm statistics of the batches in which it is trained.
+"""Class statistics: each class is sampled with the BatchNorm statistics of the batches in which it is trained.
 
 A site's batches hold only its own classes, so BatchNorm removes what these have in common. Running statistics that are
 averaged over the sites do not put it back, and the samples of a class get the colours and sizes of the others.
 
     track        in training, one more running statistic: `class_mix[c, d]`, how often class d is in a batch with c
-    calibrated   for drawing: one pass per class over such a batch gives that class its statistics in every layer
+    calibrated   for sampling: one pass per class over such a batch gives that class its statistics in every layer
 
 Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and their
 mean has those of none. So a generator that sees real images keeps a second statistic, the mean image of each class at
@@ -12,8 +12,8 @@ low resolution (`track_means`), and `calibrated` shifts the samples of a class t
 fixed means (`degan.training.class_means`), so nothing else follows from any number of its values.
 
 Both are linear in the batches, so every mode that averages running statistics combines them correctly. The
-calibration needs no data and is deterministic: a checkpoint draws all classes, and the same samples, at every site. Its
-statistics belong to the very weights that draw, also after a long round or for an EMA.
+calibration needs no data and is deterministic: a checkpoint generates all classes, and the same samples, at every site.
+Its statistics belong to the exact weights that generate, also after a long round or for an EMA.
 
 Source: Brock et al., BigGAN, ICLR 2019, for statistics that are computed after training ("standing statistics").
 """
@@ -35,20 +35,20 @@ MIX, SUMS, COUNTS = "class_mix", "class_image_sums", "class_image_counts"
 CALIBRATED = "class_means", "class_scales", "class_image_shifts"
 MEAN_SIDE = 16
 MOMENTUM = 1e-3
-# Below this count of a class, half precision on the wire leaves nothing of its mean image.
+# Below this count of a class, half precision on the wire underflows its mean image.
 LEAST_COUNT = 1e-5
-# Samples in the pass that calibrates one class. With another number stored runs would draw other samples.
+# Samples in the pass that calibrates one class. With another number stored runs would generate different samples.
 CALIBRATED_ON = 256
 
 
 def track(generator: nn.Module, classes: int) -> None:
-    """Let a conditional generator record the mix of classes in its training batches."""
+    """Make a conditional generator record the mix of classes in its training batches."""
     generator.register_buffer(MIX, torch.zeros(classes, classes))
     generator.register_forward_pre_hook(_record, with_kwargs=True)
 
 
 def track_means(generator: nn.Module, sample_shape: tuple[int, ...], classes: int) -> None:
-    """Let a generator that tracks its classes have the statistics of `record_means` too."""
+    """Add the buffers of `record_means` to a generator that tracks its classes."""
     channels, height, width = sample_shape
     generator.register_buffer(SUMS, torch.zeros(classes, channels, min(height, MEAN_SIDE), min(width, MEAN_SIDE)))
     generator.register_buffer(COUNTS, torch.zeros(classes))
@@ -56,7 +56,7 @@ def track_means(generator: nn.Module, sample_shape: tuple[int, ...], classes: in
 
 @torch.no_grad()
 def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tensor, labels: torch.Tensor) -> None:
-    """Add a site's mean images, each with the share of its class in a batch. The batch's images must stay out.
+    """Add a site's mean images, each with the share of its class in a batch. The batch's images must not enter.
 
     Args:
         means: (classes, channels, height, width), as the buffer.
@@ -94,7 +94,7 @@ def class_shares(generator: nn.Module, classes: int) -> torch.Tensor:
 
 @torch.no_grad()
 def calibrated(generator: nn.Module, latent: int) -> nn.Module:
-    """A copy of a generator for drawing, in evaluation mode; the generator itself where it tracks no classes.
+    """A copy of a generator for sampling, in evaluation mode; the generator itself where it tracks no classes.
 
     Args:
         generator: with its layers in the modes of training. One that its author keeps in evaluation mode has no batch
@@ -145,7 +145,7 @@ def _calibrate_means(network: nn.Module, latent: int) -> None:
 def _shift(network: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: torch.Tensor) -> torch.Tensor:
     shifts = network.get_buffer("class_image_shifts")[_labels(network, args, kwargs)]
     shifted = samples + F.interpolate(shifts, samples.shape[2:], mode="bilinear")
-    # A custom generator may have another range than [-1, 1]; the shift takes no value further out of it.
+    # A custom generator may have another range than [-1, 1]; the shift moves no value further outside it.
     return shifted.clamp(samples.clamp(max=-1), samples.clamp(min=1))
 
 

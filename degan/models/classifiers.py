@@ -1,8 +1,8 @@
-"""Classifiers, found by the tag of their settings: samples (batch, *sample_shape) -> logits (batch, classes).
+"""Classifiers, selected by the tag of their settings: samples (batch, *sample_shape) -> logits (batch, classes).
 
 Only `matrix_factorisation` differs: cells of a table of ratings (batch, 2) -> stars (batch,).
 
-Layers are named and drawn in a fixed order, so the same seed gives the same weights.
+Layers are named and initialised in a fixed order, so the same seed gives the same weights.
 
 * `gn_lenet`: three 5 x 5 convolutions (32, 32, 64 maps), each with GroupNorm of two groups, ReLU and 2 x 2 pooling,
   then one dense layer. Source: Hsieh et al., "The Non-IID Data Quagmire of Decentralized Machine Learning" (ICML 2020),
@@ -59,7 +59,7 @@ GROUPS = 2
 RESNET_GROUPS = 8
 # The blocks in each of the four stages, by depth; the other depths have three equal stages.
 FOUR_STAGES = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
-# Their poolings leave nothing of smaller images.
+# Pooling would reduce smaller images to zero pixels.
 LEAST_SIDE = {"gn_lenet": 8, "cnn": 4}
 # The middle of the scale from half a star to five, where the mean starts.
 MIDDLE = 2.75
@@ -194,7 +194,7 @@ def _norm(name: str, maps: int) -> nn.Module:
 
 
 def fused(network: nn.Module) -> nn.Module:
-    """A copy of a network in evaluation mode that answers alike and is faster, with channels last.
+    """A copy of a network in evaluation mode with the same outputs, but faster and channels-last.
 
     Each BatchNorm layer becomes a part of the convolution before it, in a `Sequential` and where a module names the two
     in `normed`. (`torch.fx` would find all of them, but no other thread may call a network meanwhile.)
@@ -218,15 +218,15 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
 
     Args:
         settings: the classifier block of an experiment; its tag picks the network.
-        sample_shape: (channels, height, width), whatever `settings.image_size` is, because an own dataset has its own
+        sample_shape: (channels, height, width), whatever `settings.image_size` is, because a custom dataset has its own
             size; (values,) for points (`mlp` and `logistic`); (users, films) for ratings (`matrix_factorisation`).
         classes: number of classes, at least 2.
         is_empty: the caller loads every tensor, so no pretrained weights are read.
 
     Raises:
         SettingsError: the classifier does not support samples of this shape, or there is only one class.
-        UsageError: an own network fails, or gives another shape.
-        WeightsError: the pretrained weights cannot be had.
+        UsageError: a custom network fails, or returns another shape.
+        WeightsError: the pretrained weights are not available.
     """
     name, shape = str(settings.__struct_config__.tag), tuple(sample_shape)
     if isinstance(settings, OwnTask) or isinstance(settings, OwnClassifier) and not shape:
@@ -249,7 +249,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
         samples = f"the samples are {shape[1]} x {shape[2]}"
         raise SettingsError(f"classifier.name: {name} needs images of at least {least} x {least}, but {samples}")
     if isinstance(settings, Resnet) and settings.depth in FOUR_STAGES and max(shape[1:]) < 9:
-        # One pixel is left of 8, of which BatchNorm cannot take a variance in a batch of one.
+        # 8 pixels shrink to one, and BatchNorm then has no variance in a batch of one.
         raise SettingsError(f"classifier.image_size: depth {settings.depth} halves an image three times; use 9 or more")
     if isinstance(settings, Pretrained | PrivateClassifier):
         if shape[0] not in (1, 3):
@@ -270,7 +270,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
 
 
 def _network(settings: AnyClassifier, shape: tuple[int, ...], classes: int) -> nn.Module:
-    """The network of the settings, with the first weights of torch."""
+    """The network of the settings, with torch's default initialisation."""
     match settings:
         case GnLenet():
             return GnLenetNetwork(shape, classes)

@@ -1,4 +1,4 @@
-"""Colour differences are small beside those of brightness, and often they are what tells two classes apart."""
+"""Colour differences are small compared with brightness differences, but often distinguish two classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Class-conditional networks around any pair: the generator is told a class, and the discriminator is told it too.
+"""Class-conditional wrappers for any pair: both the generator and the discriminator receive the class.
 
 * The generator adds a learned vector of the class to the latents. In the first layer that is the same as one more input
   for each class.
@@ -6,11 +6,12 @@
 
 A custom network whose `forward` takes the labels itself gets them instead, and nothing is added to it.
 
-Without classes the samples of a batch have them in turn: 0, 1, 2, ... So a worker that gets only generated samples
-knows their classes.
+Without labels, the samples of a batch get round-robin classes: 0, 1, 2, ... So a worker that gets only generated
+samples knows their classes.
 
 Sources: Mirza and Osindero, "Conditional Generative Adversarial Nets", 2014 (arXiv:1411.1784), for the generator;
-Miyato and Koyama, "cGANs with Projection Discriminator", ICLR 2018 (arXiv:1802.05637), equation 3, for the other.
+Miyato and Koyama, "cGANs with Projection Discriminator", ICLR 2018 (arXiv:1802.05637), equation 3, for the
+discriminator.
 """
 
 from __future__ import annotations
@@ -44,17 +45,17 @@ def encoded(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Ten
 
 
 def in_turn(count: int, classes: int, device: torch.device) -> torch.Tensor:
-    """The classes of samples that come without: int64 (count,)."""
+    """Round-robin labels for unlabelled samples: int64 (count,)."""
     return torch.arange(count, device=device) % classes
 
 
 def in_turns_of(batch: int, count: int, classes: Sequence[int]) -> torch.Tensor:
-    """These classes in turn, beginning again with each batch: int64 (count,)."""
+    """Round-robin labels from these classes, restarting with each batch: int64 (count,)."""
     return torch.tensor(classes)[torch.arange(count) % batch % len(classes)]
 
 
 def called(network: Callable[..., torch.Tensor], inputs: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
-    """The network's answer, with the classes where there are any."""
+    """Call the network, with the labels if there are any."""
     return network(inputs) if labels is None else network(inputs, labels)
 
 
@@ -103,7 +104,7 @@ class ConditionalGenerator(nn.Module):
         self.class_latents: ClassLatents | None = None
 
     def become_decoder(self) -> None:
-        """Add what the latents of `degan.training.encoder` need; at the start it changes nothing."""
+        """Add what the latents of `degan.training.encoder` need; it is initialised to the identity."""
         self.class_latents = ClassLatents(self.latent, self.classes)
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
@@ -143,7 +144,7 @@ class ConditionalDiscriminator(nn.Module):
             network(torch.zeros(1, *sample_shape, device=device_of(network)))
         assert self._features is not None, "the last layer is a part of the pass"
         self.directions: nn.Embedding = nn.Embedding(classes, self._features.numel())
-        # At the start the class says nothing yet.
+        # The class has no effect at initialisation.
         nn.init.zeros_(self.directions.weight)
         self._features = None
 

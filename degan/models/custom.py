@@ -22,17 +22,17 @@ from degan.utils.device_draws import drawn_on_cpu
 LABELS = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
 # The attribute of a generator that has the name of its last activation.
 ENDING = "_degan_ending"
-# Samples that pass the lowest value of a generator by less are near enough.
+# How far the data may fall below a generator's lowest output without a warning.
 MARGIN = 0.25
 
 
 def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
-    """The pair for samples of any shape, conditional unless `classes` is 0; its weights are as its author starts them.
+    """The pair for samples of any shape, conditional unless `classes` is 0; it keeps its author's initialisation.
 
-    A network that takes labels comes in its wrapper of `degan.models.conditional`; `pair_of` wraps the others.
+    A network that takes labels is returned in its wrapper from `degan.models.conditional`; `pair_of` wraps the others.
 
     Raises:
-        UsageError: a network fails, or gives another shape.
+        UsageError: a network fails, or returns another shape.
     """
     generator, discriminator = (_network(name, "model.name") for name in ("generator", "discriminator"))
     lightning.check("generator", generator)
@@ -102,7 +102,7 @@ def _is_script(name: str, network: nn.Module) -> bool:
 
 
 def _without_labels(name: str, network: nn.Module, classes: int) -> nn.Module:
-    """Warn of a network that runs without labels in a conditional run, although it has a parameter for them."""
+    """Warn about a network that runs without labels in a conditional run, although it has a parameter for them."""
     second = input_forms.second_parameter(network)
     if classes and second is not None and LABELS.fullmatch(second.name):
         user_code.warn(
@@ -151,7 +151,7 @@ def _takes_only_integers(network: nn.Module, samples: torch.Tensor) -> bool:
 
 
 def _as_integers(network: nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-    """Every sample of a classifier is float32, which holds the number of a token exactly. Raises UsageError."""
+    """Every sample of a classifier is float32, which holds a token ID exactly. Raises UsageError."""
     samples, *others = inputs
     if samples.is_floating_point() and (samples != samples.round()).any():
         raise UsageError("your classifier takes integers, and the samples have fractions; give them as int64")
@@ -179,7 +179,7 @@ def build_model(name: str) -> nn.Module:
 
 
 def check_range(networks: Mapping[str, nn.Module], samples: torch.Tensor) -> None:
-    """Warn of a custom generator whose last activation cannot reach the values of these training samples."""
+    """Warn about a custom generator whose last activation cannot reach the values of these training samples."""
     layers = networks["generator"].modules() if "generator" in networks else ()
     ending = next((vars(layer)[ENDING] for layer in layers if ENDING in vars(layer)), "")
     if ending and (lowest := float(samples.min())) < endings.LOWEST[ending] - MARGIN:

@@ -19,7 +19,7 @@ from degan.settings.schema.models import Dcgan
 
 
 def _widths(settings: Dcgan) -> list[int]:
-    """Numbers of maps at 4 x 4, 8 x 8, ... up to half the image size, where the number is `settings.width`."""
+    """Numbers of channels at 4 x 4, 8 x 8, ... up to half the image size, where the number is `settings.width`."""
     halvings = settings.image_size.bit_length() - 4  # 32 -> 2, 64 -> 3
     return [settings.width * 2**level for level in range(halvings, -1, -1)]
 

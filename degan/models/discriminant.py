@@ -31,7 +31,7 @@ def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, feat
     """The sums of batches of features (n, features) and labels (n,)."""
     counts, totals, moment = np.zeros(classes), np.zeros((classes, features)), np.zeros((features, features))
     for rows, labels in batches:
-        # In float32 the covariance would be lost beside the square of the mean.
+        # In float32 the covariance would vanish against the square of the mean.
         rows = rows.astype(np.float64)
         counts += np.bincount(labels, minlength=classes)
         np.add.at(totals, labels, rows)

@@ -28,7 +28,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-# Functions that pass an activation on: they reshape, select, convert or average.
+# Functions that preserve an activation's range: they reshape, select, convert or average.
 PASSING = frozenset(
     {"view", "view_as", "reshape", "flatten", "unflatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
     | {"getitem", "select", "contiguous", "clone", "to", "float", "type_as", "dropout"}
@@ -41,7 +41,7 @@ LOWEST = {
     **dict.fromkeys(("log_sigmoid", "log_softmax"), -torch.inf),
 }
 SYNONYMS = {"expit": "sigmoid", "special_expit": "sigmoid", "logsigmoid": "log_sigmoid"}
-# 1 / (1 + exp(-x)), from its end.
+# The operations of 1 / (1 + exp(-x)), last first.
 DIVISIONS, SUMS = ("rdiv", "rtruediv", "reciprocal"), ("add", "radd")
 # With a constant, these leave a bounded value bounded.
 ADJUSTING = frozenset({*SUMS, "sub", "rsub", "neg", "clamp", "clip", "clamp_min", "clamp_max"})
@@ -67,7 +67,7 @@ class Ending(NamedTuple):
     Attributes:
         name: a key of `LOWEST`; "" for none.
         layer: the path of the layer of `BYPASSED` that computes it and nothing else; None where there is none.
-        bounded_by: without a name, what bounds the outputs all the same, as in `sigmoid(x).clamp(0.01, 0.99)`.
+        bounded_by: without a name, what still bounds the outputs, as in `sigmoid(x).clamp(0.01, 0.99)`.
     """
 
     name: str = ""
@@ -83,7 +83,7 @@ class _Call(NamedTuple):
 
 
 class _Trace(TorchFunctionMode):
-    """Records each function of torch that makes a tensor of its first argument, in this thread."""
+    """Records each torch function that maps its first argument to a tensor, in this thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ class _Trace(TorchFunctionMode):
         return result
 
     def back_from(self, tensor: torch.Tensor) -> Iterator[_Call]:
-        """The calls that have made a tensor, the last one first."""
+        """The calls that produced a tensor, the last one first."""
         for call in reversed(self.calls):
             if call.result is tensor:
                 yield call
@@ -196,7 +196,7 @@ def _activation(names: list[str]) -> str:
 
 
 def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch.Tensor, ending: Ending) -> str:
-    """Let a `discriminator` or a `classifier` give logits if that is possible; returns a warning, or "".
+    """Make a `discriminator` or a `classifier` return logits if possible; returns a warning, or "".
 
     Args:
         outputs, ending: the result of `traced` for these samples, in evaluation mode.
@@ -208,7 +208,7 @@ def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch
         return ""
     in_training = ending if is_script else _ending_in_training(network, samples)
     if in_training == Ending():
-        return ""  # It gives probabilities for inference alone.
+        return ""  # It returns probabilities only in evaluation mode.
 
     found = f"your {role} ends with {ending.name or ending.bounded_by}, and the loss expects logits"
     can_hook = in_training == ending and not is_script
@@ -253,7 +253,7 @@ def _log(network: nn.Module, inputs: tuple[torch.Tensor, ...], probabilities: to
 
 @contextlib.contextmanager
 def without_corrections(network: nn.Module) -> Iterator[None]:
-    """`remove_corrections` for a while."""
+    """A context in which the corrections are removed."""
     hooks = [(layer._forward_hooks, dict(layer._forward_hooks)) for layer in network.modules() if layer._forward_hooks]
     remove_corrections(network)
     try:

@@ -1,4 +1,4 @@
-"""A look at a network that leaves it as it was.
+"""Contexts that use a network and then restore it.
 
 The training mode is each module's own, and so is `requires_grad`: an author may keep a BatchNorm layer in `eval()` and
 freeze a part, while the rest trains.
@@ -19,13 +19,13 @@ _BUILT_ON = "_degan_built_on"
 
 
 def device_of(network: nn.Module) -> torch.device:
-    """Where a network takes its inputs: at its first parameter."""
+    """The device of a network's inputs: that of its first parameter."""
     first = next(network.parameters(), None)
     return torch.device("cpu") if first is None else first.device
 
 
 def to_cpu(network: nn.Module) -> nn.Module:
-    """The network on the CPU; it remembers another device for `where_built`."""
+    """The network on the CPU; its previous device is recorded for `where_built`."""
     if (device := device_of(network)).type != "cpu":
         vars(network)[_BUILT_ON] = device
     return network.cpu()
@@ -43,20 +43,20 @@ def where_built(network: nn.Module) -> Iterator[torch.device]:
 
 @contextlib.contextmanager
 def evaluating(network: nn.Module) -> Iterator[nn.Module]:
-    """The network in evaluation mode; afterwards it is as before."""
+    """The network in evaluation mode; its modes are restored afterwards."""
     with restored(network):
         yield network.eval()
 
 
 @contextlib.contextmanager
 def restored(network: nn.Module) -> Iterator[None]:
-    """Afterwards modules and tensors have the modes, types and devices of before; new values stay."""
+    """Restore the modes, types and devices of modules and tensors afterwards; new values persist."""
     modes = {module: module.training for module in network.modules()}
     tensors = {name: (one.data, one.requires_grad) for name, one in _tensors(network)}
     try:
         yield
     finally:
-        # By the method first: own layers may do more in it than to note the mode.
+        # Call `train` first: custom layers may override it to do more than set the flag.
         network.train(modes[network])
         for module, is_training in modes.items():
             module.training = is_training
@@ -64,7 +64,7 @@ def restored(network: nn.Module) -> Iterator[None]:
             if name in tensors:
                 before, needs_gradient = tensors[name]
                 if (one.dtype, one.device) != (before.dtype, before.device):
-                    # Such as `network.half()`. The same values in another type are no new ones.
+                    # Such as `network.half()`. A mere cast does not count as new values.
                     one.grad = None
                     one.data = before if torch.equal(before.to(one), one) else one.detach().to(before)
                 if one.requires_grad != needs_gradient:
@@ -73,7 +73,7 @@ def restored(network: nn.Module) -> Iterator[None]:
 
 @contextlib.contextmanager
 def unchanged(network: nn.Module) -> Iterator[None]:
-    """As `restored`, and afterwards parameters and buffers also have the values of before."""
+    """As `restored`, and also restore the values of parameters and buffers."""
     frozen_bytes = sum(one.nbytes for one in network.parameters() if not one.requires_grad)
     copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MOST_FROZEN_BYTES]
     values = [(one, one.data, one.detach().clone()) for one in (*copied, *network.buffers())]
@@ -89,7 +89,7 @@ def unchanged(network: nn.Module) -> Iterator[None]:
                     owned[name] = tensor  # type: ignore[assignment]
         for tensor, memory, value in values:
             tensor.data = memory
-            # Also a buffer that `expand` has made can be compared, but not written.
+            # An expanded buffer can be compared, but not written.
             if value.layout != torch.strided or not torch.equal(memory, value):
                 memory.copy_(value)
 

@@ -2,7 +2,7 @@
 
 So a batch is computed once on a machine: for all its workers, for every head, and for later commands. A file is named
 after the weights, the kind of device and the pixels. Without a usable cache folder the features are computed each time.
-A network also remembers each image, for the batches of a subset of what it has seen.
+A network also caches each image's features in memory, for batches that regroup known images.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from degan.utils.locks import NoLocksError, acquire
 FOLDER, KEY = "features", "features"
 # How long a worker waits for another one that computes the same batch, before it does so itself.
 LOCK_TIMEOUT_S = 120.0
-# The features of so many images stay in memory: about 300 MB of a ResNet-18's.
+# The number of images whose features stay in memory: about 300 MB for a ResNet-18.
 MOST_REMEMBERED = 2**16
 
 
 class FeatureCache:
-    """The features of one backbone, whose weights stay as they are at the first use. Copies of a network share one."""
+    """The features of one backbone, whose weights must not change once used. Copies of a network share one."""
 
     def __init__(self) -> None:
         self._digest = ""

@@ -21,7 +21,7 @@ from degan.models.evaluating import device_of, evaluating
 
 TRIED = 2
 LATENT = "_degan_latent"
-# So many layers with weights may come before the one that takes the latents.
+# The layer that takes the latents is searched among this many layers with weights.
 FIRST_LAYERS = 8
 
 
@@ -77,7 +77,7 @@ def _input_widths(network: nn.Module) -> Iterator[int]:
 
 
 def take_latents(generator: nn.Module, shape: tuple[int, ...]) -> None:
-    """Let a generator for latents of this shape also take them as (batch, latent). Its tensors keep their names."""
+    """Make a generator for latents of this shape also accept them as (batch, latent). Its tensors keep their names."""
     vars(generator)[LATENT] = shape[0]
     if len(shape) > 1:
         generator.register_forward_pre_hook(_with_image_axes)

@@ -1,6 +1,6 @@
 """The mode in which each layer of a custom network trains.
 
-A layer that its author keeps in `eval()` stays there. But degan itself hands networks out in evaluation mode, and such
+A layer that its author keeps in `eval()` stays there. But degan itself returns networks in evaluation mode, and such
 a network would train again with frozen BatchNorm and without dropout. So each layer remembers its mode for training, in
 an attribute that survives copies, and gets it back when it becomes a part of another run's network.
 """
@@ -15,7 +15,7 @@ TRAINS = "_degan_trains"
 
 
 def remember(network: nn.Module) -> None:
-    """Note the present modes as those for training."""
+    """Record the current modes as the training modes."""
     for layer in network.modules():
         vars(layer)[TRAINS] = layer.training
 
@@ -27,7 +27,7 @@ def hand_out(network: nn.Module) -> None:
 
 
 def restore(network: nn.Module) -> None:
-    """Give each part that comes from an earlier run its modes for training.
+    """Restore the training modes of each submodule that comes from an earlier run.
 
     A part stays as it is if the user has called `train()` on it since, or has frozen all of its parameters.
     """

@@ -1,4 +1,4 @@
-"""A module in Lightning's manner as a task, without a `Trainer`; degan does not import Lightning.
+"""A Lightning-style module as a task, without a `Trainer`; degan does not import Lightning.
 
 Frozen: it serves the code that uses it, and gets no new features. `degan.lightning_callback` runs a real Trainer.
 
@@ -9,9 +9,9 @@ Frozen: it serves the code that uses it, and gets no new features. `degan.lightn
 | `on_validation_epoch_end`, `on_test_epoch_end` | more metrics, in a module that has objects of torchmetrics |
 | `configure_optimizers` | the optimiser and its schedulers |
 
-The user's functions `loss`, `metrics` and `optimiser` come before these methods. Each part of the module that is left
-out gets a warning: when the network is built, or in the trial of the loss before the first step. A `model` that needs
-more than this is refused. A `classifier` has a built-in task, and trains by that with a warning.
+The user's functions `loss`, `metrics` and `optimiser` take precedence over these methods. Each part of the module that
+is left out gets a warning: when the network is built, or in the trial of the loss before the first step. A `model` that
+needs more than this is refused. A `classifier` has a built-in task, and trains on that with a warning.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from degan.models.evaluating import evaluating
 
 TRAINING, VALIDATION, TEST, OPTIMISERS = "training_step", "validation_step", "test_step", "configure_optimizers"
 LIBRARIES = "lightning", "pytorch_lightning", "lightning_fabric", "torch", "builtins"
-# The methods that a `Trainer` calls, beside those that begin with `on_`.
+# The methods that a `Trainer` calls, besides those that begin with `on_`.
 HOOKS = frozenset(
     {"setup", "teardown", "prepare_data", "configure_model", "configure_callbacks", "configure_gradient_clipping"}
     | {"backward", "optimizer_step", "optimizer_zero_grad", "lr_scheduler_step", "transfer_batch_to_device"}
@@ -94,7 +94,7 @@ def _methods(network: nn.Module) -> dict[str, Function]:
 
 
 def check(role: str, network: nn.Module, batch: Any = None) -> None:
-    """Try a module's methods, and warn of all that a `Trainer` would use and degan does not.
+    """Try a module's methods, and warn about everything that a `Trainer` would use and degan does not.
 
     Args:
         role: the name of the user's function that has made the network.
@@ -203,7 +203,7 @@ def _is_replaceable(model: nn.Module, name: str) -> bool:
 
 
 def _in_place_of(method: Function, function: Function) -> Function:
-    """Let errors about a function show the line of the user's method."""
+    """Make errors about a function show the line of the user's method."""
     vars(function).update(__signature__=inspect.signature(function), __wrapped__=method)
     return function
 
@@ -237,7 +237,7 @@ def _metrics(name: str, method: Function, epoch_end: Function | None) -> Functio
                 try:
                     user_code.call(epoch_end.__name__, epoch_end, model)
                 except UsageError as error:
-                    # It may go on to use the Trainer.
+                    # It may then try to use the Trainer.
                     user_code.warn(f"{str(error).splitlines()[0]}; what it logs after that is not measured")
             logged |= at_end
         values = logged or {key: one for key, one in returned.items() if _is_number(one)}

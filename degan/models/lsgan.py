@@ -2,7 +2,7 @@
 
 Follows the released code of Guirguis et al., "FeGAN: Scaling Distributed GANs" (Middleware 2020),
 which takes these networks from PyTorch-GAN. For one channel of 32 x 32 pixels they have 1,049,729 and
-98,113 trainable values. Two habits of that code are kept, because the published numbers come from them:
+98,113 trainable values. Two quirks of that code are kept, because the published numbers come from them:
 
 * BatchNorm's second argument is 0.8. It was meant as a momentum, and is the epsilon. So these layers
   normalise much less than usual. `norm_eps` sets it for all five; 1e-5 is what most networks use.

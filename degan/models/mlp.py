@@ -1,8 +1,8 @@
-"""Lipizzaner's four-layer perceptron, for images of any size and for points in the plane.
+"""Lipizzaner's four-layer MLP, for images of any size and for points in the plane.
 
 Follows Schmiedlechner et al., "Lipizzaner: A System That Scales Robust Generative Adversarial Network
 Training" (2018, arXiv:1811.12843), section 4, and its released code, where "four layers" counts the
-layers of units: input, two hidden ones of 256, output. So there are three dense layers a network.
+layers of units: input, two hidden ones of 256, output. So there are three dense layers in each network.
 
 * Images (the released `FourLayerPerceptron`): LeakyReLU(0.2), and tanh at the generator's output.
 * Points (its `CircularProblem`): tanh between the layers, and no tanh at the generator's output. The

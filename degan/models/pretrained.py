@@ -1,4 +1,4 @@
-"""Pretrained weights by their name on the Hugging Face hub: from the cache folder, else fetched into it once.
+"""Pretrained weights by their name on the Hugging Face hub: from the cache folder, or downloaded into it once.
 
 Only safetensors are read, so nothing is unpickled. The weights that degan names itself come from a pinned revision and
 have a known digest. A download is checked before it is stored. A site without internet needs only a copy of the folder.
@@ -34,7 +34,7 @@ DIGESTS = {
 }
 FOLDER, FILE = "weights", "model.safetensors"
 LOCK_TIMEOUT_S = 1800.0
-# ImageNet's colours, which these networks expect.
+# ImageNet's channel statistics, which these networks expect.
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
@@ -48,7 +48,7 @@ def needed_by(settings: Experiment) -> list[str]:
 
 
 def fetch(name: str) -> Path:
-    """The file of some weights. Raises WeightsError: it is not here, nor intact on the hub; CacheError."""
+    """The file of some weights. Raises WeightsError: it is not cached and cannot be downloaded intact; CacheError."""
     path = cache_folder(FOLDER) / f"{name.replace('/', '--')}.safetensors"
     if not path.exists():
         with locked(path.with_suffix(".lock"), LOCK_TIMEOUT_S, f"fetching {name}"):
@@ -97,7 +97,7 @@ def load(name: str) -> tuple[dict[str, torch.Tensor], str]:
 
 
 def _checked(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] | None:
-    """The tensors and the digest of a file; None if it has another digest than the known one, or is no safetensors."""
+    """The tensors and the digest of a file; None if its digest is wrong or it is not a safetensors file."""
     digest = hashlib.sha256(content).hexdigest()
     if digest != DIGESTS.get(name, digest):
         return None
@@ -108,11 +108,11 @@ def _checked(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] |
 
 
 def _on_device_of(images: torch.Tensor, values: Sequence[float]) -> torch.Tensor:
-    # A copy to an accelerator would wait for it.
+    # A copy to an accelerator would synchronise with it.
     return images.new_tensor(values) if images.is_cpu else torch.stack([images.new_full((), one) for one in values])
 
 
 def normalised(images: torch.Tensor) -> torch.Tensor:
-    """Images (batch, 1 or 3, height, width) in [-1, 1] as a pretrained network takes them, with three channels."""
+    """Images (batch, 1 or 3, height, width) in [-1, 1] normalised for a pretrained network, with three channels."""
     mean, std = (_on_device_of(images, values).view(1, 3, 1, 1) for values in (MEAN, STD))
     return (images + (1 - 2 * mean)) / (2 * std)

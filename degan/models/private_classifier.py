@@ -10,7 +10,7 @@ from torch import nn
 
 from degan.models.backbone import WIDTHS, Backbone
 
-# The noise grows with the number of features, and the last stage adds more of it than it tells.
+# The noise grows with the number of features, and the last stage adds more noise than information.
 STAGES = 3
 FEATURES = sum(WIDTHS[:STAGES])
 # In training the bias is the weight of a further feature with this value.
@@ -21,7 +21,7 @@ class PrivateNetwork(nn.Module):
     """Images (batch, 1 or 3, height, width) in [-1, 1] to logits (batch, classes).
 
     Args:
-        features: the name of the pretrained weights on the hub; None where a file will give all tensors.
+        features: the name of the pretrained weights on the hub; None if all tensors will be loaded from a file.
 
     Attributes:
         digest: of those weights.
@@ -41,7 +41,7 @@ class PrivateNetwork(nn.Module):
         nn.init.zeros_(self.head.bias)
 
     def features(self, images: torch.Tensor) -> torch.Tensor:
-        """(batch, FEATURES), each of norm 1, of which all stages have equal shares."""
+        """(batch, FEATURES), each of norm 1, to which all stages contribute equally."""
         stages = self.backbone(images).split(list(WIDTHS[:STAGES]), dim=1)
         return torch.cat([F.normalize(stage) for stage in stages], dim=1) / math.sqrt(STAGES)
 

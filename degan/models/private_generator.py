@@ -1,4 +1,4 @@
-"""The network of the private generator: a Gaussian for each class draws a shape, and three layers sharpen it."""
+"""The network of the private generator: a Gaussian for each class samples a shape, and three layers sharpen it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Basis:
 
 
 class Refiner(nn.Module):
-    """Adds edges and grain to shapes (batch, channels, SIDE, SIDE). At the start it changes nothing."""
+    """Adds edges and grain to shapes (batch, channels, SIDE, SIDE). It is initialised to the identity."""
 
     def __init__(self, channels: int, classes: int):
         super().__init__()
@@ -113,7 +113,7 @@ class Generator(nn.Module):
 
 
 def build(sample_shape: tuple[int, ...], classes: int) -> tuple[nn.Module, nn.Module]:
-    """The generator, and in the place of a discriminator, which no round trains, a single weight.
+    """The generator, and a one-weight placeholder for the discriminator, which is never trained.
 
     Raises:
         SettingsError: it cannot make samples of this shape.

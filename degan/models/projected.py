@@ -1,7 +1,7 @@
 """A projected GAN: small heads on frozen pretrained features (`degan.models.projection`), and FastGAN's generator.
 
-The generator enlarges and then convolves, so its pictures have no checkerboard. Coarse maps gate the channels of those
-that are eight times finer (skip-layer excitation).
+The generator upsamples and then convolves, so its images have no checkerboard artefacts. Coarse maps gate the channels
+of those that are eight times finer (skip-layer excitation).
 
 Sources: Sauer et al., "Projected GANs Converge Faster", NeurIPS 2021; Liu et al., "Towards Faster and Stabilized GAN
 Training for High-fidelity Few-shot Image Synthesis", ICLR 2021. Departures: the heads have no BatchNorm, whose
@@ -23,7 +23,7 @@ from degan.models.projection import MAPS, Projection
 from degan.models.weights import start_normal
 from degan.settings.schema.models import Projected
 
-# The generator's maps at 4, 8, ... 256 pixels, in widths.
+# The generator's channels at 4, 8, ... 256 pixels, as multiples of `width`.
 WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5
 # The doublings between a gate's source and its maps.
 SKIPPED = 3
@@ -51,7 +51,7 @@ class Norm(nn.Module):
         self.of_classes: nn.Parameter | None = None
 
     def tell_classes(self, classes: int) -> None:
-        """Give each class a gain and a bias, which change nothing at the start."""
+        """Give each class a gain and a bias, initialised to the identity."""
         self.of_classes = nn.Parameter(torch.zeros(classes, 2 * self.batch.num_features))
 
     def forward(self, maps: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
@@ -86,7 +86,7 @@ class Generator(nn.Module):
         self.class_maps: nn.Parameter | None = None
 
     def tell_classes(self, classes: int) -> None:
-        """Make the generator conditional; at the start the class says nothing."""
+        """Make the generator conditional; the class has no effect at initialisation."""
         self.classes = classes
         for norm in self.modules():
             if isinstance(norm, Norm):
@@ -96,7 +96,7 @@ class Generator(nn.Module):
         """Fit the generator to the latents of `degan.training.encoder`.
 
         A class gets its own first maps only here: without the reconstruction loss it collapses to one image on them.
-        The gates go, because they recolour a whole image by its content.
+        The gates are removed, because they recolour a whole image by its content.
         """
         self.gates = nn.ModuleList()
         self.class_latents = ClassLatents(self.latent, self.classes)
@@ -109,7 +109,7 @@ class Generator(nn.Module):
             first = self.dense(latents)
         else:
             first = self.dense(self.class_latents(latents, labels)) + ROW_GAIN * F.embedding(labels, self.class_maps)
-        # With the channels last in memory, a processor convolves faster.
+        # Convolutions on a CPU are faster in channels-last format.
         levels = [self.norms[0](first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2), labels)]
         for level, convolution in enumerate(self.convolutions, start=1):
             maps = self.norms[level](self._enlarged(convolution, levels[-1]), labels)
@@ -188,7 +188,7 @@ class PixelHead(nn.Module):
 
 
 def _shifted_and_mirrored(images: torch.Tensor) -> torch.Tensor:
-    """One random shift and mirroring for the batch, from torch's global generator; it slows memorising."""
+    """One random shift and mirroring for the batch, from torch's global generator; it slows overfitting."""
     top, left = torch.randint(2 * PIXEL_SHIFT + 1, (2,)).tolist()
     shifted = F.pad(images, (PIXEL_SHIFT,) * 4, "reflect")[:, :, top : top + PIXEL_SIDE, left : left + PIXEL_SIDE]
     return shifted.flip(3) if torch.rand(()) < 0.5 else shifted
@@ -206,7 +206,7 @@ class Discriminator(nn.Module):
         self._pixel_weight = settings.pixel_head
 
     def tell_classes(self, classes: int) -> None:
-        """Make the heads conditional; at the start the class says nothing."""
+        """Make the heads conditional; the class has no effect at initialisation."""
         for head in self.modules():
             if isinstance(head, Head):
                 head.directions = nn.Parameter(torch.zeros(classes, self._width))
@@ -214,10 +214,10 @@ class Discriminator(nn.Module):
             self.pixel.directions = nn.Parameter(torch.zeros(classes, self.pixel.features))
 
     def features(self, images: torch.Tensor, are_cached: bool = False) -> torch.Tensor:
-        """All that the heads read of images, (batch, values). No trained weight enters, so one pass serves a step.
+        """The heads' inputs for some images, (batch, values). No trained weight enters, so one pass serves a step.
 
         Args:
-            are_cached: for real images that come again and again.
+            are_cached: for real images that recur.
         """
         frozen = self.projection.of_reals(images) if are_cached else self.projection(images)
         if self.pixel is None:

@@ -1,13 +1,13 @@
 """The frozen half of a projected discriminator: a pretrained ResNet's first features, mixed at random.
 
 The stem and two stages give the maps of three scales. Fixed random 1 x 1 convolutions mix their channels, and each
-scale gets the coarser ones added, so that a head cannot look at a few features and ignore the others.
+scale gets the coarser ones added, so that a head cannot focus on a few features and ignore the others.
 
-What always holds: this is no module, so it is in no vector, message or checkpoint. The weights are read at the first
+Invariant: this is not a module, so it is in no vector, message or checkpoint. The weights are read at the first
 use, so a stored generator opens without them.
 
-Source: Sauer et al., "Projected GANs Converge Faster", NeurIPS 2021. Departures, for processors: a ResNet-18 and not an
-EfficientNet, three scales and not four, pictures at their own size, no 3 x 3 convolutions in the mixing.
+Source: Sauer et al., "Projected GANs Converge Faster", NeurIPS 2021. Departures, for speed on CPUs: a ResNet-18 and not
+an EfficientNet, three scales and not four, images at their own size, no 3 x 3 convolutions in the mixing.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from degan.models import pretrained
 STAGES, MAPS = (64, 64, 128), 64
 # The residual blocks of the stages, with their strides.
 BLOCKS = {"layer1.0": 1, "layer1.1": 1}, {"layer2.0": 2, "layer2.1": 1}
-# The features of real pictures are kept up to this size.
+# The size limit of the cache of real images' features.
 KEPT_BYTES = 2**30
 
 
 class Projection:
-    """Images to features. The mixing is drawn from torch's global generator, like the first weights of a network.
+    """Images to features. The mixing is drawn from torch's global generator, like the initial weights of a network.
 
     Args:
         name: of the weights on the hub.
@@ -108,14 +108,14 @@ class Projection:
 
     @torch.no_grad()
     def of_reals(self, images: torch.Tensor) -> torch.Tensor:
-        """As a call, for pictures that come again and again."""
+        """As a call, but cached, for images that recur."""
         if not images.is_cpu:
-            # An accelerator computes them sooner than the host could fetch and recognise the images.
+            # An accelerator recomputes them faster than the host could fetch and hash the images.
             return self(images)
         keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.numpy()]
         if all(key in self._kept for key in keys):
             return torch.stack([self._kept[key] for key in keys])
-        # The whole batch: with another size a convolution may give other bits, and a resumed run would differ.
+        # The whole batch: with another size a convolution may round differently, and a resumed run would differ.
         features = self(images)
         for key, row in zip(keys, features, strict=True):
             if key not in self._kept and len(self._kept) * row.nbytes < KEPT_BYTES:

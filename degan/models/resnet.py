@@ -23,7 +23,7 @@ START = 4
 
 
 def _widths(settings: ResnetGan) -> list[int]:
-    """Numbers of maps at 4 x 4, 8 x 8, ... up to the full size."""
+    """Numbers of channels at 4 x 4, 8 x 8, ... up to the full size."""
     doublings = (settings.image_size // START).bit_length() - 1
     if settings.image_size == 32:
         return [settings.width] * (doublings + 1)
@@ -86,7 +86,7 @@ class Discriminator(nn.Module):
     def __init__(self, settings: ResnetGan, channels: int) -> None:
         super().__init__()
         widths = _widths(settings)[::-1]
-        # Of 32 x 32 pixels 8 x 8 are left, of larger images 4 x 4.
+        # 32 x 32 images are reduced to 8 x 8, and larger ones to 4 x 4.
         halved = 2 if settings.image_size == 32 else len(widths) - 1
         blocks, before = [], channels
         for place, after in enumerate(widths):

@@ -1,4 +1,4 @@
-"""The size of networks for large images, looked at before they are made."""
+"""Checks the memory that networks for large images need, before they are built."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import nn
 
 from degan.utils import memory
 
-# The networks for smaller images fit into every memory.
+# The networks for smaller images fit on any host.
 LARGE = 3 * 256 * 256
 # A worker holds for each weight at least the weight, its gradient and two moments, in float32.
 WEIGHT_BYTES = 16
@@ -19,12 +19,12 @@ def check(make: Callable[[], Iterable[nn.Module]], sample_shape: tuple[int, ...]
     """Refuse networks for large images that need more memory than there is.
 
     Args:
-        make: gives the networks; called without memory for their weights.
+        make: builds the networks; called on the meta device.
         sample_shape: (channels, height, width).
         name: the setting that chooses them, for the error.
 
     Raises:
-        UsageError: there is less memory.
+        UsageError: there is not enough memory.
     """
     channels, height, width = sample_shape
     if channels * height * width <= LARGE:

@@ -8,7 +8,7 @@ from torch import nn
 
 from degan.errors import UsageError
 
-# A variance below this share of the mean square is the rounding of float64 sums: the feature is constant.
+# A variance below this share of the mean square is rounding error of the float64 sums: the feature is constant.
 ROUNDING = 1e-14
 
 

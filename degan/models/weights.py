@@ -26,7 +26,7 @@ def start_normal(module: nn.Module, std: float = 0.02) -> None:
 
 
 def start_uniform(layer: nn.Linear | nn.Conv2d) -> None:
-    """Draw weights and biases of one layer from U(-a, a) with a = 1 / sqrt(inputs of one output).
+    """Draw weights and biases of one layer from U(-a, a) with a = 1 / sqrt(fan-in).
 
     Source: torch's default for these layers, which released code uses where it sets no weights. The formula
     is written out, so the weights do not depend on the release of torch.

@@ -1,1 +1,1 @@
-"""The algorithms of degan, one file a paper; no algorithm imports another."""
+"""The built-in modes, one file each; no algorithm imports another."""

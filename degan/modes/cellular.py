@@ -1,21 +1,20 @@
 """Cellular coevolution (Lipizzaner): each cell of a grid breeds GANs of its own and of its neighbours'.
 
-    offer what this cell has, take what the neighbours have
+    offer this cell's individuals, receive the neighbours'
     fitness of every generator against every discriminator -> tournament -> clone the winners
     on each batch: mutate the learning rates, a step of G, on every (`skip` + 1)-th batch a step of D
     children and parents against the same opponents, samples and latents -> replacement
 
 A generation is a step of `run`, and a cell is a worker. It follows its neighbours alone, so its bytes and connections
-do not grow with the grid. A network travels only when it has changed.
+do not grow with the grid. A network is sent only when it has changed.
 
-What always holds: with slack 0 a run repeats bit by bit, also after a stop and a resume. A neighbour that is gone
-leaves its last individuals here, or takes them along (`absent`), and holds nobody up. An individual whose loss is no
-number is not selected.
+Invariants: with slack 0 a run is bitwise reproducible, also across a resume. A departed neighbour blocks no cell; its
+last individuals are kept or dropped (`absent`). An individual with a NaN loss is never selected.
 
 Sources: Schmiedlechner, Ng, Al-Dujaili, Hemberg and O'Reilly, "Lipizzaner", NeurIPS workshop 2018 (arXiv:1811.12843);
 Toutouh, Hemberg and O'Reilly, "Spatial Evolutionary Generative Adversarial Networks", GECCO 2019 (arXiv:1905.12702),
 for `mustangs`. Departures from the released code: mutated learning rates reach the optimiser, a cell's neighbours
-are those at its sides, each cell has random numbers of its own, and mustangs draws a loss for each batch.
+are the adjacent cells, each cell has random numbers of its own, and mustangs draws a loss for each batch.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ LOSSES = {GENERATOR: "g_loss", DISCRIMINATOR: "d_loss"}
 class Cellular(OnGraph, zero_copy=True):
     """A cell selects among the GANs of its neighbourhood, trains the clones, and keeps the fitter ones."""
 
-    # It has the individuals. `degan.research.cellular.runner` saves and shows them, and mixes their generators.
+    # It holds the individuals. `degan.research.cellular.runner` saves and shows them, and mixes their generators.
     gan: Bench
     # The settings that the algorithm reads; `degan.settings.schema.modes.cellular` has their defaults.
     population: int
@@ -130,7 +129,7 @@ class Cellular(OnGraph, zero_copy=True):
         """Clone two parents, and train the clones against each other, or also against the `rivals`.
 
         Args:
-            losses: gets the mean losses added.
+            losses: the mean losses are added to it.
         """
         rates = {role: parent.rate for role, parent in parents.items()}
         steps = {GENERATOR: self.batches, DISCRIMINATOR: -(-self.batches // (self.skip + 1))}

@@ -2,12 +2,12 @@
 
 FL-GAN is `sampling: uniform, weighting: size`; FeGAN is `sampling: balanced, weighting: kl`.
 
-What always holds: with all workers in the cohort, equal shards, one local SGD step and uniform weights a round is one
+Invariant: with all workers in the cohort, equal shards, one local SGD step and uniform weights a round is one
 step on the union of the batches.
 
 Sources: McMahan et al. 2017, algorithm 1; Guerraoui, Guirguis, Kermarrec, Le Merrer, "FeGAN", Middleware 2020, with
 its released code. Departures: succession of leaders and an adaptive deadline (there the server is one process and
-waits for ever), weights over the workers that answered, and the departures in `degan.runtime.on_rounds.selection`.
+waits indefinitely), weights over the workers that answered, and the departures in `degan.runtime.on_rounds.selection`.
 """
 
 from degan.algorithms import OnRounds

@@ -1,9 +1,9 @@
 """Gossip (D-PSGD, Muffliato, Zip-DL, Epidemic Learning): local steps, then an average with the neighbours on a graph.
 
-The settings make the variants: `graph: epidemic`, `noise: muffliato` with several `averaging_rounds`, `noise: zip`,
+Settings select the variants: `graph: epidemic`, `noise: muffliato` with several `averaging_rounds`, `noise: zip`,
 `share: choco`.
 
-What always holds: without noise and losses the mean of all workers' weights moves by their local steps alone, also with
+Invariant: without noise and lost messages the mean of all workers' weights moves by their local steps alone, also with
 a lossy codec, because a worker keeps what its codec drops. On the complete graph one round gives every worker the exact
 mean.
 

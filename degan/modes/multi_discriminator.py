@@ -8,22 +8,22 @@
 
 A feedback is the gradient of the mean loss over a batch, so the chain rule does the rest: with one worker a round is
 a plain alternating GAN step, and with equal discriminators a step on their mean loss. D is in its training mode
-throughout; for a feedback its parameters stay, and its running statistics take the fakes in, as in any GAN step.
+throughout; for a feedback its parameters are frozen, and its running statistics include the fakes, as in any GAN step.
 
-With `own_classes` the k batches are one pool with all classes in turn. For each real image of its batch a worker takes
+With `own_classes` the k batches are one pool with round-robin classes. For each real image of its batch a worker takes
 a fake of the same class from the pool, so it judges only the classes that it holds, in its own proportions, and it
 keeps its discriminator. Its feedback is zero for the other fakes. It sends no counts of its classes, but the leader
 can see from the feedback which ones it holds.
 
-`reduce` selects a robust rule instead of the sum, over the feedbacks to one batch; the rule needs at least three.
+`reduce` selects robust aggregation instead of the sum, over the feedbacks to one batch; it needs at least three.
 
-What always holds: a feedback is left out and counted if it is late or not finite, or if its norm is far above usual.
+Invariants: a feedback is left out and counted if it is late or not finite, or if its norm is far above usual.
 Without a quorum G stays unchanged. No worker waits for another worker's discriminator. When the leader dies, G's
 training since the newest state (`state_every`) is lost, and of the discriminators only the leader's.
 
 Source: Hardy, Le Merrer, Sericola, "MD-GAN", IPDPS 2019, algorithm 1. Departures: succession of leaders, an adaptive
 deadline and a quorum (there the server waits for all); each discriminator step has a batch of its own; the swap is a
-derangement; Adam's moments go with a discriminator unless `swap_optimiser` is false. `own_classes` follows
+derangement; the optimiser state moves with a discriminator unless `swap_optimiser` is false. `own_classes` follows
 AsynDGAN (Chang et al., CVPR 2020), where each site sends the leader its labels; here it picks from a pool instead.
 """
 
@@ -60,7 +60,7 @@ class MultiDiscriminator(OnRounds, zero_copy=True):
         return {"feedback": self.gan.feedback(fakes[place % self.k])}
 
     def _pool_labels(self) -> np.ndarray:
-        """The classes of this round's fakes. The turn goes on from round to round, so no class has more."""
+        """The classes of this round's fakes. The rotation continues across rounds, so classes stay balanced."""
         count = self.k * self.gan.batch_size
         return np.asarray((self.t * count + np.arange(count)) % self.gan.classes)
 

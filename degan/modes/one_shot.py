@@ -1,24 +1,24 @@
-"""One-shot (Fed_distill): each worker trains a teacher on its own data, and gives it once; students learn from all.
+"""One-shot (Fed_distill): each worker trains a teacher on its own data, and sends it once; students learn from all.
 
     step      the teacher learns from the worker's own data
-    give      the teacher: its weights, the classes that it knows, statistics of its pictures
-    finish    pictures that the teachers know -> a student learns from them -> a comparison
+    give      the teacher: its weights, the classes that it knows, statistics of its images
+    finish    synthesise images from the teachers -> train a student on them -> a comparison
 
-A picture is noise that is changed until a teacher is sure of its class, and until the teacher's BatchNorm layers see
-what they saw in training: it minimises
+An image starts as noise and is optimised until a teacher is confident of its class and the activations match the
+teacher's BatchNorm statistics: it minimises
 
     CE(T(x), y) + tv TV(x) + l2 ||x|| + bn R(x) + compete (1 - J(T(x), S(x)))
 
-(`degan.research.one_shot.losses`). So the pictures are those that the student S still gets wrong. With `by: generators`
-each worker trains a small GAN beside its teacher, on the same batches, and gives its generator as well. The GANs need
-no labels: the teachers name the classes of their pictures.
+(`degan.research.one_shot.losses`). So the images are those that the student S still gets wrong. With `by: generators`
+each worker trains a small GAN beside its teacher, on the same batches, and sends its generator as well. The GANs need
+no labels: the teachers label their images.
 
-What always holds: students with the same teachers become the same. After the exchange a student needs no network, and
-goes on with the files in its folder wherever it was cut off (`degan.research.one_shot.stages`).
+Invariants: students with the same teachers end with the same weights. After the exchange a student needs no connection,
+and resumes from the files in its folder (`degan.research.one_shot.stages`).
 
 Sources: "Dataset Distillation for One-Shot Federated Learning" (project report, EPFL, 2022); Yin et al., "Dreaming to
 Distill", CVPR 2020 (arXiv:1912.08795); for `by: generators` also Zhang et al., "DENSE", NeurIPS 2022. Departures: the
-report chooses its students by the test set, and its inversion begins anew after a crash.
+report chooses its students by the test set, and its inversion restarts after a crash.
 """
 
 from collections.abc import Mapping

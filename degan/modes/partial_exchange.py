@@ -3,20 +3,20 @@
 `exchange: gradients`
 
     gradient of step t -> push into the window -> publish part t mod p -> wait under the SSP bound
-    -> collect the peers' windows -> Adam on (own + collected), as mean or sum -> moving average of G
+    -> collect the peers' windows -> Adam on (own + collected), as mean or sum -> EMA of G
 
 `exchange: parameters`
 
     gradient of step t -> Adam on it -> publish part t mod p of the weights -> wait under the SSP bound
-    -> move the part of step t - slack to the average of what all published then -> moving average of G
+    -> move the part of step t - slack to the average of what all published then -> EMA of G
 
-What always holds: replicas start from the same weights; each gradient of each worker reaches each
+Invariants: replicas start from the same weights; each gradient of each worker reaches each
 live peer exactly once, at most p - 1 + slack steps late (with slack null, without a bound). With one worker
 the mode equals the local mode. With parts 1, slack 0, the raw codec and the mean the mode equals one process
 that averages the workers' gradients (or their weights), bitwise. Under a bound all workers wait for all
 before a checkpoint, which holds the parts that are not due yet. With slack null no worker waits, and a
-run that is resumed as a whole loses the gradients in flight. Parameters repeat bitwise under any slack,
-and after the last step all workers have the same.
+run that is resumed as a whole loses the gradients in flight. Parameter exchange is bitwise reproducible under any
+slack, and after the last step all workers have the same weights.
 
 With `updates: alternating` a step is two local steps and one round: the discriminator's gradient is applied, then
 the generator's, taken against the updated discriminator, and then the weights of both are exchanged. This needs
@@ -31,7 +31,7 @@ from degan.algorithms import OnAll
 
 
 class PartialExchange(OnAll, zero_copy=True):
-    """Each worker trains its own replica; its gradients or its weights become one with all others'."""
+    """Each worker trains its own replica; its gradients or weights are averaged with the others'."""
 
     exchange: str
 

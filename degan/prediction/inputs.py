@@ -1,6 +1,6 @@
 """The inputs of a prediction, sample by sample: files, folders and arrays, or what the user's `dataset(root)` reads.
 
-What cannot be read is kept with its reason, and ends nothing else.
+An unreadable input is recorded with its reason, and the others are still predicted.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Inputs:
 
     Attributes:
         failed: by name, why a file or a sample has no prediction.
-        remarks, left_out: as of `Preprocessor`.
+        remarks, left_out: as in `Preprocessor`.
         notes: sentences about the inputs as a whole.
         done: the share that has been read, from 0 to 1.
     """
@@ -100,7 +100,7 @@ class Inputs:
     # --- files ----------------------------------------------------------------------------------
 
     def of_paths(self, paths: Sequence[Path], out: Path | None) -> Named:
-        """The samples of files, and of all files below folders, but `out`. Raises DataError: there is no such file."""
+        """The samples of files and of whole folders, except `out`. Raises DataError: there is no such file."""
         listed = [one for path in paths for one in self._listed(path, has_prefix=len(paths) > 1)]
         written = None if out is None else out.resolve()
         listed = [one for one in listed if one.image is not None or one.path.resolve() != written]
@@ -149,7 +149,7 @@ class Inputs:
         return found
 
     def _note_other_classes(self, root: tree.Folder) -> None:
-        """Say so where folders beside those of the model's classes have other names."""
+        """Add a note about class folders whose names the model does not know."""
         classes, data, unknown = self._described.class_names, self._described.experiment().data, []
         for folder in root.walk() if self._described.kind == "classifier" else ():
             others = [one.name for one in folder.filled if class_among(classes, shown(one.name), data) is None]
@@ -266,7 +266,7 @@ def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
 
 
 def _are_equal(first: Any, second: Any) -> bool:
-    """Whether two datasets have the same items; False where that cannot be told."""
+    """Whether two datasets have the same items; False if they cannot be compared."""
     if len(first) != len(second):
         return False
     with contextlib.suppress(UsageError):

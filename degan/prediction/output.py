@@ -1,4 +1,4 @@
-"""The answers of a model as a file, written batch by batch.
+"""Writes a model's predictions to a file, batch by batch.
 
 | file | has |
 | --- | --- |
@@ -38,7 +38,7 @@ _NO_TEXT = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 
-# The names of some samples, and their answers.
+# The names of some samples, and their predictions.
 Batches = Iterable[tuple[Sequence[str], Answers]]
 
 
@@ -75,7 +75,7 @@ def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
 
 
 def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
-    """The length of an array comes before its values, so these wait in a file beside `file`. Raises OSError."""
+    """The length of an array comes before its values, so these are spooled to a file beside `file`. Raises OSError."""
     names: list[str] = []
     labels: list[int] = []
     with contextlib.ExitStack() as stack:

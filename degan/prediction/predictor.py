@@ -1,4 +1,4 @@
-"""A model of a run or of a file, and its answers to batches of samples."""
+"""Loads a model from a run or a file, and runs it on batches of samples."""
 
 from __future__ import annotations
 
@@ -138,12 +138,12 @@ class Predictor:
     def _of_arguments(self, tensors: dict[str, torch.Tensor]) -> Any:
         if isinstance(self._network, OnnxNetwork):
             return self._network(*(tensors[one.name] for one in self.described.inputs))
-        # NumPy's floats are float64 unless somebody says otherwise.
+        # NumPy defaults to float64.
         dtype = next((one.dtype for one in self._network.parameters() if one.is_floating_point()), torch.float32)
         named = {
             name: one.to(self._device, dtype if one.is_floating_point() else None) for name, one in tensors.items()
         }
-        # Hooks and positional-only parameters expect the first ones by their place.
+        # Hooks and positional-only parameters expect the required arguments by position.
         first = [
             one.name for one in self._named_parameters() if one.default is one.empty and one.kind != one.KEYWORD_ONLY
         ]
@@ -151,7 +151,7 @@ class Predictor:
         return user_code.call("model", lambda: self._network(*arguments, **named))
 
     def _of_batch(self, samples: Sequence[Any]) -> Any:
-        """The outputs of a custom model, whose inputs its loss makes of a batch."""
+        """The outputs of a custom model, whose loss builds its inputs from a batch."""
         if isinstance(self._network, OnnxNetwork):
             places = [one.of_batch for one in self.described.inputs]
             tensors = tensors_of(self._batch(samples, label=0))[: 1 if self.described.sample_shape else None]

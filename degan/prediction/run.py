@@ -1,4 +1,4 @@
-"""One prediction from its beginning to its end: the body of `degan predict` and of `Run.predict`."""
+"""The implementation of `degan predict` and of `Run.predict`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from degan.storage.artifacts.description import Training
 from degan.storage.runs.model_names import Name
 from degan.utils.atomic import write_whole
 
-# Without a terminal, the progress is a line after so many seconds.
+# Without a terminal, the interval between progress lines.
 LINE_S = 10.0
 
 
@@ -41,7 +41,7 @@ class Request:
     Attributes:
         model: a run folder or an export.
         inputs: files and folders; or arrays by their keys.
-        out: None keeps the answers in memory.
+        out: None keeps the predictions in memory.
         as_samples: whether degan reads the files itself, although the user's `dataset` takes a root.
     """
 
@@ -57,10 +57,10 @@ class Request:
 
 @dataclass
 class Predictions:
-    """The answers of a model, in the order of `files`.
+    """The outputs of a model, in the order of `files`.
 
     Attributes:
-        training: which model has answered.
+        training: which model made them.
         classes: of a classifier, in the order of the columns of `probabilities`; else empty.
         files: the name of each sample: `a.png`, and `volume.nii#12` for one of several in a file.
         predictions: a classifier's class for each sample.
@@ -94,7 +94,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     """Apply a model, and write `request.out` atomically.
 
     Args:
-        keeps_answers: whether the result has them; otherwise it only counts them.
+        keeps_answers: whether the result holds the predictions; otherwise it only counts them.
 
     Raises:
         UsageError: the model or the request cannot be used, or no sample can be read; nothing is written.
@@ -173,7 +173,7 @@ def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:
 
 
 def _answers(predictor: Predictor, samples: Named, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
-    """The answers by batch. A sample without finite probabilities has failed: it would get the first class."""
+    """The outputs by batch. A sample without finite probabilities has failed: it would get the first class."""
 
     def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
         arguments = named[1] if isinstance(named[1], Arguments) else {}
@@ -228,7 +228,7 @@ def _notes(inputs: Inputs) -> list[str]:
 
 @contextlib.contextmanager
 def _progress() -> Iterator[Callable[[float, int], None]]:
-    """Gives a function of the share that is done and the number of samples; it writes to standard error."""
+    """Yields a function of the completed fraction and the number of samples; it writes to standard error."""
     if sys.stderr.isatty():
         with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
             task = bar.add_task("predicting", total=1)

@@ -1,4 +1,4 @@
-"""From a file, a row of an array or an item of a dataset to samples, by the very functions that training uses.
+"""From a file, a row of an array or an item of a dataset to samples, with the same functions that training uses.
 
 Where training would infer something from the dataset, the model's `Preprocessing` has the answer. Where that has none,
 the file is refused.
@@ -34,7 +34,7 @@ from degan.storage.artifacts.description import Description
 
 BY_DATASET = "give your function dataset a parameter root, and name its file with --code"
 _WINDOW = "give the values that are black and white, as --window LOW HIGH"
-# Narrower slices are channels that have been taken for a side.
+# Narrower slices are channels that were mistaken for a side.
 _LEAST_WIDTH = 8
 
 # What follows the name of the file or the row, "" for its only sample; and float32 `sample_shape`.
@@ -45,8 +45,8 @@ class Preprocessor:
     """Makes the samples of one model. Its methods raise DataError, or what a reader raises for a damaged file.
 
     Args:
-        remarks: gets what the user should know of a file, which is predicted all the same.
-        left_out: gets what training takes for no sample either.
+        remarks: collects warnings about files that are still predicted.
+        left_out: collects what training would skip too.
     """
 
     def __init__(self, described: Description, remarks: LeftOut, left_out: LeftOut) -> None:
@@ -78,7 +78,7 @@ class Preprocessor:
             yield str(frame) if facts.frames > 1 else "", self._finished(one)
 
     def check_array(self, array: StoredArray) -> None:
-        """Refuse an array whose rows are no samples."""
+        """Refuse an array whose rows are not samples."""
         found = f"{array.key or 'it'} is {in_words(array.shape)} {array.dtype}"
         if self._steps.origin == "dataset":
             return

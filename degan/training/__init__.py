@@ -1,1 +1,1 @@
-"""The learners, and the pieces between a learner and the wire."""
+"""The learners, their losses and optimisers, and the conversion between modules and flat vectors."""

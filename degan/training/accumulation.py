@@ -1,4 +1,4 @@
-"""`optimiser.accumulate`: one step takes several batches, one after the other, and the mean of their gradients."""
+"""`optimiser.accumulate`: one step takes several batches, one at a time, and applies their mean gradient."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Figures = dict[str, torch.Tensor]
 
 
 class Batches(Batch):
-    """The batches of one step. As a `Batch` it has the samples of all; of a raw dataset a list of the collated ones."""
+    """The batches of one step. As a `Batch` it holds all their samples; for a raw dataset, the list of batches."""
 
     pieces: Sequence[Batch]
 
@@ -26,20 +26,20 @@ class Batches(Batch):
 
 
 def accumulating(next_batch: Callable[[], Batch] | None, count: int, is_raw: bool) -> Callable[[], Batch] | None:
-    """The function that gives the data of a step, which is `count` batches."""
+    """Wrap `next_batch` so that each call returns `count` batches."""
     if next_batch is None or count == 1:
         return next_batch
     return lambda: Batches.of([next_batch() for _ in range(count)], is_raw)
 
 
 def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], Figures]) -> Figures:
-    """Leave the mean gradient of the batches in the networks; returns the means of the figures.
+    """Leave the mean gradient of the batches in the networks; returns the mean losses.
 
     Args:
-        compute: puts the gradient of one batch there; a batch without figures is skipped.
+        compute: computes the gradient of one batch and returns its losses; a batch without losses is skipped.
     """
     gradients = [gradient for flat in flats for gradient in flat.gradients]
-    # Apart from the gradients, which user code may set to zero in each pass.
+    # Separate buffers, because user code may zero the gradients in each pass.
     sums, found = [torch.zeros_like(one) for one in gradients], []
     for piece in pieces:
         if figures := compute(piece):

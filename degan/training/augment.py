@@ -1,12 +1,12 @@
-"""Differentiable augmentation: the discriminator sees real and generated images changed in the same random ways.
+"""Differentiable augmentation: the discriminator sees real and generated images under the same random augmentations.
 
-With few samples a discriminator learns them by heart. Changed ones are harder to learn, and because the changes can be
-differentiated, the generator learns through them and does not copy them.
+A discriminator memorises a small dataset, and augmented images are harder to memorise. The augmentations are
+differentiable, so the generator trains through them and does not learn to reproduce them.
 
 | policy | what each image gets |
 | --- | --- |
-| color | another brightness, saturation and contrast |
-| translation | a shift of up to an eighth of its sides, with zeros behind it |
+| color | random brightness, saturation and contrast |
+| translation | a shift of up to an eighth of its sides, padded with zeros |
 | cutout | a square of zeros, half as wide as the image |
 
 Source: Zhao et al., "Differentiable Augmentation for Data-Efficient GAN Training", NeurIPS 2020 (arXiv:2006.10738),
@@ -23,11 +23,11 @@ REACH = 1 / 8
 
 
 def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generator) -> torch.Tensor:
-    """Images after the policies, in their order.
+    """Apply the policies in order.
 
     Args:
         images: float32 (batch, channels, height, width).
-        policies: names of the table; without any the images come back as they are.
+        policies: names from the table above; with none, the images are returned unchanged.
         random: may be on another device than the images.
     """
     for name in policies:
@@ -64,7 +64,7 @@ def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     for axis in (2, 3):
         side = images.shape[axis]
         size = side // 2
-        # The square may reach over the border, as far as its middle is inside.
+        # The square may cross the border, as long as its centre is inside.
         middles = _drawn(0, side + (1 - size % 2), images, random)
         places = torch.arange(side, device=images.device) - (middles - size // 2)
         shape = [len(images), 1, 1, 1]
@@ -79,7 +79,7 @@ def _uniform(count: int, random: torch.Generator, device: torch.device) -> torch
 
 
 def _drawn(low: int, high: int, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
-    """A whole number from `low` to below `high` for each image, int64 (count, 1)."""
+    """A random integer in [low, high) for each image, int64 (count, 1)."""
     drawn = torch.randint(low, high, (len(images), 1), generator=random, device=random.device)
     return drawn.to(images.device, non_blocking=True)
 

@@ -1,4 +1,4 @@
-"""The learner that an experiment names."""
+"""Builds the learner of an experiment."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from degan.training.task_learner import TaskLearner
 
 
 def on_cpu(settings: Experiment, source: Source) -> GradientLearner:
-    """The learner of the first worker, for a look at its sizes. Raises SettingsError: as `build`."""
+    """The first worker's learner on the CPU, to inspect its sizes. Raises SettingsError: as `build`."""
     return of_source(settings, source, 0, torch.device("cpu"))
 
 
@@ -45,11 +45,11 @@ def build(
     Args:
         settings: the experiment.
         sample_shape: (channels, height, width), (2,) for points, (users, films) for ratings.
-        classes: number of classes of the data; a GAN without classes does not use this.
+        classes: number of classes of the data; an unconditional GAN ignores it.
         worker: this worker's number.
         device: the device of the computations.
-        tell: called with a line about the weights of `init_from`, and one about loss scaling.
-        class_names: by which those weights are matched with the classes.
+        tell: logs the weights of `init_from` and the use of loss scaling.
+        class_names: used to match the weights of `init_from` to the classes.
 
     Raises:
         SettingsError: the networks do not fit the samples.

@@ -1,8 +1,8 @@
-"""Weights that their author has put into a channels-last memory format have it in every pass.
+"""Keeps the channels-last memory format of the user's weights in every pass.
 
 The learner's vector has all tensors in row-major order, whatever their format: checkpoints, peers and algorithms rely
-on that. So such a weight and its gradient have a second memory, which takes the vector's place while the networks
-compute.
+on that. So such a weight and its gradient have a second buffer, which replaces the view of the vector during forward
+and backward passes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FORMATS = {4: torch.channels_last, 5: torch.channels_last_3d}
 
 
 class ChannelsLast:
-    """The channels-last weights of some networks; false where they have none.
+    """The channels-last weights of some networks; falsy if there are none.
 
     Args:
         networks: on their device, before their parameters become views of a vector.
@@ -37,7 +37,7 @@ class ChannelsLast:
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
-        """A context in which these weights and their gradients have the format. What is written to them stays."""
+        """A context in which these weights and their gradients are channels-last. Writes to them persist."""
         views = {parameter: (parameter.data, parameter.grad) for parameter in self._memories}
         for parameter, (values, gradient) in self._memories.items():
             parameter.data = values.copy_(parameter.data)
@@ -57,6 +57,6 @@ class ChannelsLast:
 def _is_channels_last(weight: torch.Tensor) -> bool:
     if is_lazy(weight) or weight.dim() not in FORMATS:
         return False
-    # A 1 x 1 kernel is contiguous in both formats, and only its strides tell them apart.
+    # A 1 x 1 kernel is contiguous in both formats, and only its strides distinguish them.
     row_major = torch.empty(weight.shape, device="meta").stride()
     return weight.is_contiguous(memory_format=FORMATS[weight.dim()]) and weight.stride() != row_major

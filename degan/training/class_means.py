@@ -1,8 +1,8 @@
-"""The mean image of each class at a site, made so that it can leave the site.
+"""The mean image of each class at a site, computed so that it can be shared.
 
     images -> low resolution, each once -> the mean of each patient -> the mean of the patients -> plus noise
 
-| a single image would follow from | so |
+| a single image could be recovered from | countermeasure |
 | --- | --- |
 | the mean of one patient's slices, or of copies | a class needs `LEAST_PATIENTS`, who all weigh the same |
 | the difference of two messages or checkpoints | a mean is of the shard, not of a batch, and never changes in a run |
@@ -28,9 +28,9 @@ from degan.data.shard import Shard
 LEAST_PATIENTS = 10
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
 NOISE = 1.0
-# The most images of a class that are read, and how many of them at once.
+# The most images of a class that are read, and the batch size for reading them.
 ESTIMATED_ON, READ_AT_ONCE = 512, 64
-# In a checkpoint.
+# Checkpoint keys.
 IMAGES, IS_KNOWN = "class_means.images", "class_means.is_known"
 
 
@@ -62,7 +62,7 @@ class ClassMeans(NamedTuple):
         return {IMAGES: self.images.cpu().clone(), IS_KNOWN: self.is_known.cpu().clone()}
 
     def after(self, saved: dict[str, torch.Tensor]) -> ClassMeans:
-        """These means, but for those that a checkpoint has, which may have been sent."""
+        """These means, overridden by a checkpoint's, which may have been sent already."""
         if IMAGES not in saved:
             return self
         images, is_known = (saved[name].to(self.images.device) for name in (IMAGES, IS_KNOWN))
@@ -75,7 +75,7 @@ def _chosen(numbers: np.ndarray, groups: np.ndarray) -> np.ndarray:
     patients = np.split(numbers, np.flatnonzero(np.diff(groups[numbers])) + 1)
     patients = patients[:: -(-len(patients) // ESTIMATED_ON)]
     each = ESTIMATED_ON // len(patients)
-    # From the middle of equal stretches: the first slice of a volume is not typical of it.
+    # From the centres of equal intervals: the first slice of a volume is not typical of it.
     strides = [-(-len(own) // each) for own in patients]
     return np.concatenate([own[stride // 2 :: stride] for own, stride in zip(patients, strides, strict=True)])
 
@@ -89,7 +89,7 @@ def _read(shard: Shard, numbers: np.ndarray, size: tuple[int, int]) -> torch.Ten
 
 def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | None:
     """The mean over the patients of these images, with noise; None where the patients are too few."""
-    # Rounded, so that another processor has the same digests; the offset avoids the ties of a mean of grey levels.
+    # Rounded, so that another CPU computes the same digests; the offset avoids the ties of a mean of grey levels.
     levels = (images * 127.5 + 127.53).round().to(torch.int16).numpy()
     distinct = {sha256_of([level]): number for number, level in enumerate(levels)}
     patients: dict[int, list[str]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""What a network's weights have to do with classes, so that a warm start and other sites can match them by name.
+"""Finds the per-class weights of a network, so that a warm start and other sites can match classes by name.
 
 Nothing is inferred from a layer's name. A classifier's head is the layer whose rows, when permuted, permute the logits
 alike. A conditional GAN's class axes are those that grow when the pair is built for one more class.
@@ -34,7 +34,7 @@ Axes = dict[str, tuple[int, ...]]
 
 
 def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | None]:
-    """For each class its label among the earlier classes, None for a new one; case counts only where it must."""
+    """For each class its label among the earlier classes, None for a new one; letter case only breaks ties."""
     folded = [name.casefold() for name in before]
 
     def label_of(name: str) -> int | None:

@@ -1,4 +1,4 @@
-"""The codecs of `peers` with half precision by torch, which uses the processor's instructions where numpy does not.
+"""The codecs of `peers` with torch's half-precision casts, which use CPU instructions that numpy does not.
 
 numpy converts float16 one value at a time: 14 ms for 4.24 million values, against 0.8 ms.
 """
@@ -27,7 +27,7 @@ build_codec = functools.partial(build, cast=torch_cast)
 
 
 def codec_for(name: str, sizes: Mapping[str, int]) -> Codec:
-    """The codec of some vectors that travel as one, by their names: the named one, except for integers."""
+    """The codec for vectors that are sent concatenated: the named codec, and raw bytes for integer vectors."""
     codec = build_codec(name)
     segments = [(size, Octets() if is_carrier(vector) else codec) for vector, size in sizes.items()]
     if all(one is codec for _, one in segments):

@@ -4,7 +4,7 @@ It steps the network's own parameters, which are views of the learner's vector. 
 
 * for a checkpoint, exactly: tensors, and a JSON tree of all else (`saved`, `restore`), so that nothing is pickled;
 * for a peer, such as a worker that joins: one float32 vector of the shared parameters' state (`read`, `write`). A trial
-  step shows its layout. An optimiser with a closure has a history that grows, and no such vector. Nor has one that
+  step shows its layout. An optimiser with a closure has a history that grows, and no such vector. Neither does one that
   cannot take the trial step, because it reads what a backward pass leaves, such as per-sample gradients.
 
 With a scheduler both forms also have the number of steps taken.
@@ -34,7 +34,7 @@ from degan.training.optimisers import Descent
 from degan.training.task import MODELS
 
 RATE = "lr"
-# The options beside the rate that torch's schedulers change.
+# The options other than the learning rate that torch's schedulers change.
 MOMENTA = "momentum", "betas"
 # The gradient of the trial step.
 TRIED = 1e-3
@@ -62,7 +62,7 @@ class CustomOptimiser(Descent):
         flat: the network.
         rate: `optimiser.lr`. The learning rates of the groups are scaled by `self.rate` over this.
         backward: computes the gradient of the newest batch again, and gives the loss first; for L-BFGS.
-        before: an earlier optimiser of the same function and network, which spares the trial step. Its schedule
+        before: an earlier optimiser of the same function and network, to avoid another trial step. Its schedule
             continues.
 
     Attributes:
@@ -71,7 +71,7 @@ class CustomOptimiser(Descent):
         taken, epoch_steps: the steps so far, and those of one epoch; the clock of the schedulers.
 
     Raises:
-        UsageError: the function fails, or gives something else than an optimiser of this network.
+        UsageError: the function fails, or does not return an optimiser of this network.
     """
 
     needs_backward: bool
@@ -145,12 +145,12 @@ class CustomOptimiser(Descent):
 
     @property
     def lr(self) -> float:
-        """That of the first parameter group."""
+        """The learning rate of the first parameter group."""
         self._follow_schedule()
         return self.rate if self._rates[0] is None else float(self._rates[0]) * self.rate / self._base_rate
 
     def _follow_schedule(self) -> None:
-        """Take the schedulers' options for the next step; they may change the momentum too."""
+        """Apply the schedulers' options for the next step; they may change the momentum too."""
         if self._schedule is not None:
             groups = self._schedule.groups(self.taken, self.epoch_steps)
             self._rates = [group.get(RATE) for group in groups]
@@ -158,13 +158,13 @@ class CustomOptimiser(Descent):
                 mine.update({key: group[key] for key in MOMENTA if key in group})
 
     def before_pass(self) -> None:
-        """Let the optimiser drop what the last backward pass has left for it, as a plain loop does."""
+        """Call the optimiser's `zero_grad` if it reads the backward pass, as a plain loop does."""
         if self.needs_backward:
             with self._gradients():
                 user_code.call("optimiser's zero_grad", self._inner.zero_grad)
 
     def after_pass(self) -> None:
-        """Note the gradient of the backward pass."""
+        """Record the gradient, to detect that an algorithm changes it."""
         if self.needs_backward:
             self._own_gradient = self._flat.gradient.clone()
 
@@ -191,7 +191,7 @@ class CustomOptimiser(Descent):
         """The gradients as the optimiser needs them; local parameters have none after their one step."""
         hidden = [] if self._flat.has_gradient else self._local
         sparse = self._parameters + self._local if self._is_sparse else []
-        # An optimiser that computes its own gradients puts them in the place of the views.
+        # An optimiser that computes its own gradients replaces the views with them.
         replaced = self._parameters + self._local if self.needs_backward else []
         kept = {parameter: parameter.grad for parameter in (*hidden, *sparse, *replaced)}
         for parameter in sparse:
@@ -205,7 +205,7 @@ class CustomOptimiser(Descent):
                 parameter.grad = gradient
 
     def _closure(self) -> Callable[[], torch.Tensor]:
-        """The loss on the newest batch. What an algorithm has added to the gradient stays, as a linear term."""
+        """The loss on the newest batch. An algorithm's gradient correction is kept, as a linear term."""
         flat = self._flat
         given, start = flat.gradient.clone(), flat.values.data.clone()
         added: torch.Tensor | None = None
@@ -242,7 +242,7 @@ class CustomOptimiser(Descent):
         return torch.cat([*parts, torch.tensor(self._clock, dtype=torch.float32)])
 
     def write(self, moment: str, values: torch.Tensor) -> None:
-        # A mean over workers of which some have no state yet is below 1.
+        # The mean is below 1 if some workers have no state yet.
         has_state, *parts, clock = values.split([1, *(entry.size for entry in self._layout), len(self._clock)])
         self.taken = round(float(clock)) if len(clock) else self.taken
         if not has_state > 0:
@@ -322,7 +322,7 @@ def _takes_rate(make: Callable[..., Any]) -> bool:
 
 
 def warn_of_replaced(settings: Optimiser, make: Callable[..., Any]) -> None:
-    """Name the settings that the user's optimiser makes void."""
+    """Warn about the settings that the user's optimiser overrides."""
     names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [RATE])]
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
         user_code.warn(f"your optimiser takes the place of {', '.join(changed)}")

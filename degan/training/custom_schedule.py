@@ -17,7 +17,7 @@ class CustomSchedule:
     """The options of an optimiser's parameter groups over time.
 
     Args:
-        make: gives a new optimiser with its schedulers.
+        make: returns a new optimiser with its schedulers.
     """
 
     def __init__(self, make: Callable[[], Configured]) -> None:
@@ -26,10 +26,10 @@ class CustomSchedule:
         self._steps = self._epoch_steps = 0
 
     def groups(self, steps: int, epoch_steps: int) -> list[dict[str, Any]]:
-        """The parameter groups after so many steps, of which `epoch_steps` are one epoch. Raises UsageError."""
+        """The parameter groups after `steps` steps, with `epoch_steps` in an epoch. Raises UsageError."""
         if self._made is None or steps < self._steps or epoch_steps != self._epoch_steps:
             self._made, self._steps, self._epoch_steps = self._make(), 0, epoch_steps
-            # Else torch warns of a scheduler that steps before its optimiser.
+            # Otherwise torch warns about a scheduler that steps before its optimiser.
             vars(self._made.optimiser)["_opt_called"] = True
 
         for step in range(self._steps + 1, steps + 1):

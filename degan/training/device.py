@@ -1,4 +1,4 @@
-"""The device of the computations."""
+"""Chooses the device of a worker or a command."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pick_device(name: str, place: int = 0) -> torch.device:
     Other accelerators lack operations that the CPU has, such as those in float64, so the user has to name them.
 
     Args:
-        place: of the worker among those of this host. The GPUs are dealt to them in turn, where the setting has none.
+        place: of the worker among those of this host. GPUs are assigned round-robin unless the setting has an index.
 
     Raises:
         UsageError: the device does not exist.
@@ -49,7 +49,7 @@ def _missing(name: str, key: str) -> str:
 
 
 def for_command(option: str | None, of_run: str = "auto") -> torch.device:
-    """The device of a command that uses a trained model: that of `--device`, else the run's if it is here, else auto.
+    """The device of a command that uses a trained model: that of `--device`, else the run's if available, else auto.
 
     Raises:
         UsageError: the device of the option does not exist.
@@ -65,7 +65,7 @@ def for_command(option: str | None, of_run: str = "auto") -> torch.device:
 
 
 def make_current(device: torch.device) -> None:
-    """Let `cuda` without a number mean this device in the calling thread, as in user code that calls `.cuda()`."""
+    """Make this the calling thread's current device, so that `.cuda()` in user code refers to it."""
     if device.type != "cpu" and torch.accelerator.device_count() > 1:
         torch.accelerator.set_device_index(device.index)
 
@@ -74,7 +74,7 @@ def make_current(device: torch.device) -> None:
 def current_for_code(name: str, place: int) -> Iterator[None]:
     """A context for running the user's file; in it and afterwards the device of `pick_device` is the current one.
 
-    The first GPU is current anyway. So for it CUDA starts only afterwards, and the file may still choose the GPUs.
+    The first GPU is current by default, so for it CUDA starts only afterwards, and the file may still select GPUs.
 
     Raises:
         UsageError: the device does not exist, or the file chooses the GPUs too late.
@@ -93,7 +93,7 @@ def current_for_code(name: str, place: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def current_restored() -> Iterator[None]:
-    """A context after which the thread has the current device of before."""
+    """A context that restores the thread's current device."""
     if torch.accelerator.device_count() < 2:
         yield
         return

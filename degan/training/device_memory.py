@@ -1,4 +1,4 @@
-"""The memory of an accelerator: which setting helps where it runs out, and how a process gives it back."""
+"""Accelerator memory: out-of-memory errors that name a setting, and releasing cached memory."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def cause_of(error: BaseException) -> str:
 
 
 def explained(doing: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
-    """Let a function raise DeviceMemoryError, which names the fix, where a device runs out of memory."""
+    """A decorator that turns a device's out-of-memory error into a DeviceMemoryError with the fix."""
 
     def decorate(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
         @functools.wraps(function)
@@ -63,7 +63,7 @@ in_evaluation = explained("evaluating", EVALUATING)
 
 
 def parked(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
-    """A network of the CPU as it is; another one moves there, and the result makes copies of it on its device."""
+    """Move a network to the CPU, and return a factory of copies on its device; a CPU network is returned as is."""
     device = device_of(network)
     if device.type == "cpu":
         return network
@@ -72,7 +72,7 @@ def parked(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
 
 
 def release() -> None:
-    """Give back the device memory that no tensor needs any more; nothing in a process that has used no device."""
+    """Release unused device memory; does nothing in a process that has used no device."""
     kind = torch.accelerator.current_accelerator()
     module = None if kind is None else torch.get_device_module(kind)
     if module is not None and getattr(module, "is_initialized", module.is_available)():

@@ -18,8 +18,8 @@ class DeviceVector:
 
     Args:
         values: float32 (size,); changed in place.
-        bound: no value is larger in magnitude. The attribute remains such a bound, so that nobody has to ask the
-            device. None where that is not wanted.
+        bound: no value is larger in magnitude. Updates maintain the bound, so that checking it needs no
+            synchronisation. None to not track it.
     """
 
     def __init__(self, values: torch.Tensor, bound: float | None = None):
@@ -45,7 +45,7 @@ class DeviceVector:
             self.bound = 0.0
 
     def divide(self, divisor: int) -> None:
-        # CUDA would multiply by the inverse of a plain number, which rounds otherwise than a peer's CPU.
+        # CUDA would multiply by the reciprocal of a Python scalar, which rounds differently from a peer's CPU.
         self.values.div_(self.values.new_full((), divisor))
 
     def accumulate(self, other: Remote) -> None:

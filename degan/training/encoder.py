@@ -25,11 +25,11 @@ from scipy.fft import dct
 from degan.data.shard import Shard
 from degan.models.colour import with_strong_chroma
 
-# The images of a class from which its moments are estimated, and how many of them are read at once.
+# The number of images that estimate a class's mean and covariance, and the batch size for reading them.
 ESTIMATED_ON, READ_AT_ONCE = 512, 64
 # The noise, as a share of the mean standard deviation within a class; and its floor, for classes of one image.
 NOISE, LEAST_NOISE = 0.3, 1e-3
-# A squared frequency counts so much more in a colour channel than in brightness.
+# The cost of a squared frequency in a colour channel, relative to brightness.
 CHROMA_COST = 5
 
 
@@ -39,7 +39,7 @@ class Encoder:
     Args:
         shard: the worker's training images.
         sample_shape: (channels, height, width).
-        classes: of a conditional pair; 1 for another.
+        classes: of a conditional pair; 1 for an unconditional one.
     """
 
     def __init__(self, shard: Shard, sample_shape: tuple[int, ...], latent: int, classes: int, device: torch.device):
@@ -74,7 +74,7 @@ class Encoder:
 
 
 def _lowest_frequencies(sample_shape: tuple[int, ...], count: int) -> torch.Tensor:
-    """The orthonormal DCT basis images of the lowest frequencies, (values of an image, count); zeros beyond all."""
+    """The orthonormal DCT basis images of the lowest frequencies, (values of an image, count); padded with zeros."""
     colours, rows, columns = (torch.from_numpy(dct(np.eye(side), norm="ortho", axis=0)) for side in sample_shape)
     frequencies = itertools.product(*(range(min(side, count)) for side in sample_shape))
     lowest = sorted(frequencies, key=lambda f: (f[1] ** 2 + f[2] ** 2 + 0.5) * (CHROMA_COST if f[0] else 1))[:count]

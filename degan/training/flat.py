@@ -7,13 +7,13 @@ numpy arrays.
 The tensors that `keep_local` names form a second vector, `Flat.local`, which no exchange sees.
 
 A module may be user code, which replaces tensors: in `forward`, in a callback, by `module.half()`. So a tensor is
-looked up by its name, in the module as it is now. What always holds:
+looked up by its name, in the module as it is now. Invariants:
 
 | tensor of a module | |
 | --- | --- |
 | a parameter that needs a gradient | is a view of `values`; a replaced one becomes a view again, with its new values |
 | a running statistic: a buffer of floats that is saved | is read by `statistics` and written by `load_statistics` |
-| any other: a frozen parameter, whole numbers, infinities | is this worker's own; `others` has it |
+| any other: a frozen parameter, integers, infinities | stays at this worker; `others` lists it |
 
 A module that does not allow this is refused, with the name of the tensor.
 """
@@ -42,11 +42,11 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class _Place:
-    """A name in a module that has a trained parameter.
+    """A slot of a module that holds a trained parameter.
 
     Attributes:
         owner, key: the parameters of a submodule by name, and the name there.
-        parameter: the one that was there when we looked last.
+        parameter: the parameter that was last seen there.
         values, gradient: its parts of the vectors.
     """
 
@@ -58,7 +58,7 @@ class _Place:
     gradient: torch.Tensor
 
     def connect(self, parameter: nn.Parameter) -> None:
-        """Let the parameter have these parts of the vectors."""
+        """Make the parameter and its gradient views of the vectors."""
         parameter.grad = None
         parameter.data = self.values
         # An alias, because `module.half()` changes the gradient in place.
@@ -73,8 +73,7 @@ class Group:
         module: its parameters are replaced in place; move the module to its device before.
         parameters: the trained ones of this group.
         statistics: the names of the buffers of this group.
-        values, gradient: float32 (parameters,) memory to use, for several modules in one vector; new memory
-            where not given.
+        values, gradient: float32 (parameters,) memory to use, for several modules in one vector; allocated if omitted.
 
     Attributes:
         values: float32 (parameters,), a leaf whose `.grad` collects the module's gradients.
@@ -130,7 +129,7 @@ class Group:
 
     @torch.no_grad()
     def statistics(self) -> torch.Tensor:
-        """BatchNorm's running means and variances, and their like, in module order: float32 (statistics,); a copy."""
+        """BatchNorm's running statistics and similar buffers, in module order: float32 (statistics,); a copy."""
         buffers = [_buffer(owner, key) for owner, key in self.buffers.values()]
         # Most have one dimension already, and a view takes longer than its copy.
         parts = [one if one.dim() == 1 else one.reshape(-1) for one in buffers]
@@ -143,9 +142,9 @@ class Group:
         for owner, key in self.buffers.values():
             buffer = _buffer(owner, key)
             if not buffer.is_contiguous():
-                # An expanded tensor has one value in several places.
+                # The elements of an expanded tensor share memory.
                 buffer.data = buffer.contiguous()
-            # `data`, because a graph that still waits for its backward pass has the buffer, and does not need it.
+            # `data`, to bypass the version counter: a pending graph has saved the buffer, but does not need its values.
             buffers.append(buffer.data)
         if buffers:
             parts = zip(to_device(values, self.values.device).split(self._statistics_sizes), buffers, strict=True)
@@ -159,17 +158,17 @@ class Group:
 
 
 class Flat(Group):
-    """A module whose parameters and gradients are views of flat tensors; a call is one of the module.
+    """A module whose parameters and gradients are views of flat tensors; calling it calls the module.
 
     As a `Group` it is the tensors that workers share.
 
     Args:
-        module, values, gradient: as of `Group`.
+        module, values, gradient: as in `Group`.
         name: of the module, for messages.
         local: the names of the tensors that stay at this worker.
 
     Attributes:
-        local: the group of these.
+        local: the group of the local tensors.
         has_gradient: whether a backward pass has begun since the last step of the local parameters.
         calling: calls the module with its inputs; a learner adds its precision here.
         guards_frozen: whether `lent` copies the frozen parameters, to undo a change; they may be very large.
@@ -203,7 +202,7 @@ class Flat(Group):
         self.local = Group(module, own, [path for path in statistics if path in local])
         self._places, self._statistics = self.places + self.local.places, self.buffers | self.local.buffers
 
-    # --- what is refused --------------------------------------------------------------------------
+    # --- validation -------------------------------------------------------------------------------
 
     def _check_trained(self, path: str, parameter: nn.Parameter) -> None:
         if is_lazy(parameter):
@@ -219,7 +218,7 @@ class Flat(Group):
             raise self._refusal(path, "has values that are not finite; only a buffer may have them")
 
     def _check_hidden(self) -> None:
-        """Refuse what should be trained and is in no parameter: a plain tensor, or layers in a plain list."""
+        """Refuse trainable tensors that are not registered: a plain tensor, or layers in a plain list."""
         known = set(self.module.parameters())
         for path, submodule in self.module.named_modules():
             for attribute, value in vars(submodule).items():
@@ -228,7 +227,7 @@ class Flat(Group):
                     raise self._refusal(f"{path}.{attribute}".strip("."), why)
 
     def check(self) -> None:
-        """Refuse a module whose saved tensors are not those of the start: nobody could load or average them.
+        """Refuse a module whose saved tensors have changed since the start: they could not be loaded or averaged.
 
         Raises:
             UsageError: names a tensor that is new, gone, or of another shape.
@@ -257,7 +256,7 @@ class Flat(Group):
         return outputs
 
     def run(self, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Call a function of the module and these arguments, which makes passes."""
+        """Call `function(module, *arguments)`, which runs the module, and restore the views afterwards."""
         self._cut()
         outputs = function(self.module, *arguments)
         self.take_back()
@@ -267,14 +266,14 @@ class Flat(Group):
         return outputs
 
     def _cut(self) -> None:
-        """End the graphs of running statistics that were assigned without `detach`: they would grow with each pass."""
+        """Detach running statistics that were assigned with a graph, which would grow with each pass."""
         for owner, key in self._statistics.values():
             if (buffer := _buffer(owner, key)).requires_grad:
                 owner._buffers[key] = buffer.detach()
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[nn.Module]:
-        """The module for a person's code, which may change nothing but the weights, and then the buffers with them.
+        """Lend the module to user code. Only changes to the weights persist, and with them changes to the buffers.
 
         Raises:
             UsageError: a tensor is gone, or has another shape.
@@ -295,7 +294,7 @@ class Flat(Group):
         return torch.cat([self.values.data, self.local.values.data])
 
     def take_back(self) -> None:
-        """Make views of all parameters again, after a person's code has run.
+        """Make views of all parameters again, after user code has run.
 
         Raises:
             UsageError: a parameter is gone, or has another shape.
@@ -322,7 +321,7 @@ class Flat(Group):
             self.local.gradient.zero_()
         self.has_gradient = True
         for place in self._places:
-            # `module.zero_grad()` leaves none.
+            # `module.zero_grad()` sets it to None.
             if place.parameter.grad is None:
                 place.parameter.grad = place.gradient.detach()
 
@@ -349,7 +348,7 @@ class Flat(Group):
     # --- running statistics and the rest ----------------------------------------------------------
 
     def _is_statistic(self, path: str, buffer: torch.Tensor) -> bool:
-        # A mean or a variance begins with small values. A value beyond float16 is the constant of a mask.
+        # A mean or a variance starts with small values. A buffer beyond float16's range is a constant mask.
         owner, key = _owner(self.module, path)
         is_saved = key not in getattr(owner, "_non_persistent_buffers_set", ())
         return is_saved and buffer.is_floating_point() and bool(buffer.half().isfinite().all())
@@ -366,7 +365,7 @@ class Flat(Group):
 
     @torch.no_grad()
     def take_others(self, source: Flat) -> None:
-        """Take the tensors of `others` from another module of the same kind."""
+        """Copy the tensors of `others` from another module of the same kind."""
         own = self.others()
         for path, one in source.others().items():
             if path in own:

@@ -2,7 +2,8 @@
 
 A checkpoint has those that have changed since the start, such as a teacher that the loss updates. The others come from
 the user's function `model` again. A module that was given as an object may have no such source, so a worker saves its
-frozen parameters once, beside its checkpoints; so does a classifier's, whose run has always been complete without them.
+frozen parameters once, beside its checkpoints; so does a classifier's worker, because a classifier's run must be
+self-contained.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class Frozen:
     """The frozen parameters of a network, as they are when this object is made.
 
     Attributes:
-        is_saved_once: whether the user's code may be unable to make them again.
+        is_saved_once: whether the user's code may be unable to rebuild them.
     """
 
     def __init__(self, network: nn.Module, is_saved_once: bool = False):
@@ -42,12 +43,12 @@ class Frozen:
         return list(self._checksums)
 
     def unchanged(self) -> dict[str, torch.Tensor]:
-        """Those of `frozen_in` that still have their first values."""
+        """Those of `frozen_in` that still have their initial values."""
         now = frozen_in(self._network)
         return {name: one for name, one in now.items() if self._checksums.get(name) == _checksum(one)}
 
     def digest(self, names: Iterable[str]) -> str:
-        """As `digest_of`, of the first values of these parameters."""
+        """As `digest_of`, of the initial values of these parameters."""
         return _digest({name: self._checksums[name] for name in names})
 
 
@@ -67,6 +68,6 @@ def _digest(checksums: Mapping[str, tuple[int, ...]]) -> str:
 
 
 def _checksum(tensor: torch.Tensor) -> tuple[int, ...]:
-    """The shape and the CRC-32 of all values. It tells a mistake from the same base, at the speed of memory."""
+    """The shape and the CRC-32 of all values. It detects a wrong base model at memory bandwidth."""
     values = tensor.detach().reshape(-1).cpu().contiguous().view(torch.uint8).numpy()
     return *tensor.shape, zlib.crc32(values.data)

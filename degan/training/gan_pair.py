@@ -1,4 +1,4 @@
-"""The GAN pair: a generator and a discriminator, their optimisers, and the generator's moving average.
+"""The GAN pair: a generator and a discriminator, their optimisers, and the generator's EMA.
 
 The vector is the generator's parameters followed by the discriminator's. The mode decides what happens between
 `gradients` and `apply`: nothing, or an exchange with peers.
@@ -38,7 +38,7 @@ from degan.training.protocol import ByClass, Counters, Metrics, Section, State, 
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 
-# In a checkpoint: the batches that this worker has trained on, for `regularisation.warm_start`.
+# The checkpoint key of the number of batches that this worker has trained on, for `regularisation.warm_start`.
 BATCHES = "batches"
 
 
@@ -53,7 +53,7 @@ class GanPair(GradientLearner):
         sample_shape: (channels, height, width) or (2,).
         worker: this worker's number; seeds the latents.
         device: the device of the computations.
-        classes: of the data; only a conditional pair reads it.
+        classes: of the data; used only by a conditional pair.
     """
 
     losses = ("d_loss", "g_loss")
@@ -77,14 +77,14 @@ class GanPair(GradientLearner):
         keep_local.check(settings, networks)
         optimiser = settings.optimiser
         rates = {"generator": optimiser.generator_lr, "discriminator": optimiser.discriminator_lr}
-        # The average starts as a copy of the generator, made before the generator's tensors become views.
+        # The EMA starts as a copy of the generator, made before the generator's tensors become views.
         super().__init__(
             networks, rates, copy.deepcopy(generator), optimiser, sample_shape, device, settings.keep_local
         )
         self.generator, self.discriminator, self.ema = self._flats.values()
         self.latent = models.latent_of(generator, settings.gan.latent)
         self._heads = discriminator if isinstance(discriminator, projected.Discriminator) else None
-        # The weights are read now: a worker without them ends before it meets anybody.
+        # Read the pretrained weights now, so that a worker without them fails before the rendezvous.
         self._frozen = {"model (sha256 of the features)": self._heads.projection.digest} if self._heads else {}
         self.seed_worker(worker)
         self._fake: torch.Tensor | None = None
@@ -98,7 +98,7 @@ class GanPair(GradientLearner):
         # Between the sections of an accumulated step: its batches, and the state of the latents before them.
         self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
         self._mixture: ClassMixture | None = None
-        # The network that draws, and the tensors of the EMA from which it was made.
+        # The network that generates samples, and the tensors of the EMA from which it was made.
         self._drawing: tuple[nn.Module, list[torch.Tensor]] | None = None
 
     def adapt_to(self, shard: Shard) -> None:
@@ -241,7 +241,7 @@ class GanPair(GradientLearner):
         return features(real, True), features(fake)
 
     def _augmented(self, samples: torch.Tensor) -> torch.Tensor:
-        """Images as the settings change them; features are those of changed images already."""
+        """Augment images; features pass through, because they come from augmented images."""
         return augment(samples, self.settings.regularisation.augment, self._mixing) if samples.dim() == 4 else samples
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
@@ -250,7 +250,7 @@ class GanPair(GradientLearner):
             self.discriminator.values.data.clamp_(-most, most)
             self.discriminator.local.values.data.clamp_(-most, most)
 
-    # --- the pieces of a step, also for modes that put them together in another way -----------
+    # --- the parts of a step, also for modes that combine them differently -------------------
 
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""
@@ -272,7 +272,8 @@ class GanPair(GradientLearner):
 
         Args:
             name: of the loss; None for that of the settings.
-            labels: the classes of the reals and of the fakes; None for classes in turn, or none.
+            labels: the classes of the reals and of the fakes; None for round-robin classes, or for an unconditional
+                pair.
         """
         loss = self._of_discriminator(real, fake, name, labels)
         self.clip(self.discriminator)
@@ -304,10 +305,10 @@ class GanPair(GradientLearner):
         return loss.detach()
 
     def _r1_weight(self) -> float:
-        """The weight of the R1 penalty in this step; a lazy one comes now and then, with as many times the weight.
+        """The weight of the R1 penalty in this step; a lazy penalty is applied rarely, with a larger weight.
 
-        Source: Karras et al. 2020 (arXiv:1912.04958), section 3.1; departure: steps are drawn, so a worker needs no
-        count of them, and not all workers have the same.
+        Source: Karras et al. 2020 (arXiv:1912.04958), section 3.1; departure: the steps are chosen at random, so no
+            counter is needed, and they differ between workers.
         """
         gamma, every = self.settings.regularisation.r1_gamma, self.settings.regularisation.r1_every
         if not gamma or every < 2:
@@ -315,7 +316,7 @@ class GanPair(GradientLearner):
         return gamma * every if float(torch.rand((), generator=self._mixing)) * every < 1 else 0.0
 
     def logits(self, discriminator: Flat, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-        """A discriminator's logits for samples of these classes, which it sees as the settings change them."""
+        """A discriminator's logits for samples of these classes, after augmentation."""
         return called(discriminator, self._augmented(samples), labels)
 
     @device_memory.in_training
@@ -360,12 +361,12 @@ class GanPair(GradientLearner):
         return ByClass(self.sample, self.latent, list(self.drawn_classes)) if self.settings.conditional else None
 
     def show(self, count: int) -> torch.Tensor:
-        """Samples of the moving average for latents that stay the same for the whole run."""
+        """Samples of the EMA generator for latents that are fixed for the whole run."""
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "grid"))
         return self.sample(torch.randn(count, self.latent, generator=latents))
 
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
-        """The metrics of samples of the moving average, for the same latents at each call."""
+        """The metrics of the EMA generator's samples, for the same latents at each call."""
         latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "evaluation"))
         return evaluate(lambda count: self.sample(torch.randn(count, self.latent, generator=latents)))
 
@@ -380,7 +381,7 @@ class GanPair(GradientLearner):
         """The EMA generator's samples, (n, *sample_shape) in [-1, 1], for latents (n, latent).
 
         Args:
-            labels: of a conditional generator, int64 (n,); None for the classes in turn.
+            labels: of a conditional generator, int64 (n,); None for round-robin classes.
         """
         if labels is None and self.settings.conditional:
             labels = in_turns_of(256, len(latents), self.drawn_classes)
@@ -391,10 +392,10 @@ class GanPair(GradientLearner):
             return in_passes(drawer, latents.to(self.device), labels, size).cpu()
 
     def _drawer(self) -> Callable[..., torch.Tensor]:
-        """The network that draws: the EMA or the mixture, with class statistics where the run has them."""
+        """The network that generates samples: the EMA or the mixture, with class statistics where the run has them."""
         if self._mixture is None and not self.settings.tracks_classes:
             return self.ema
-        # An evaluation draws several times, and a calibration takes a pass for each class.
+        # An evaluation samples several times, and a calibration takes a pass for each class.
         tensors = list(self.modules[AVERAGE].state_dict().values())
         if self._drawing is None or not all(map(torch.equal, tensors, self._drawing[1])):
             self._drawing = for_drawing(self._mixture or self.ema.module, self.latent), [one.clone() for one in tensors]
@@ -402,7 +403,7 @@ class GanPair(GradientLearner):
 
     @torch.no_grad()
     def mix(self, generators: Sequence[dict[str, np.ndarray]], weights: Sequence[float]) -> None:
-        """From now on draw from a mixture of EMA generators, which are given by the names of their vectors."""
+        """Sample from a mixture of EMA generators from now on; each is given as its vectors by name."""
         own, members = self.state(generators[0])[0], []
         for vectors in generators:
             self.load(vectors, {})
@@ -419,11 +420,11 @@ class GanPair(GradientLearner):
 
     def seed_worker(self, worker: int) -> None:
         self._latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "latents", worker))
-        # On the CPU for every device, so that a checkpoint goes on anywhere.
+        # On the CPU for every device, so that a checkpoint resumes on any device.
         self._mixing = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "mixing", worker))
 
     def random_state(self) -> State:
-        """As of `Learner`, with the pair's own generators."""
+        """As in `Learner`, plus the pair's own generators."""
         own = {"latents": self._latents.get_state(), "mixing": self._mixing.get_state()}
         return own | super().random_state()
 
@@ -435,5 +436,5 @@ class GanPair(GradientLearner):
         if mixing.numel() == self._mixing.get_state().numel():
             self._mixing.set_state(mixing)
         else:
-            # Earlier versions kept the generator of a GPU, which is a seed and a count of numbers.
+            # Earlier versions kept the generator of a GPU, which is a seed and an offset.
             self._mixing.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))

@@ -1,8 +1,8 @@
 """The non-finite guard: a step is skipped where its gradient is not finite, or too large for the optimiser to square.
 
-So a value that is not finite is never applied or sent. A usable gradient cannot make weights that are not finite:
-Adam's step is bounded by its rate, and the step of plain descent by 1e19 times the rate. A forward pass updates
-BatchNorm's running statistics before the gradient is known; with a skipped step the guard restores the statistics.
+So a non-finite value is never applied or sent. A usable gradient cannot produce non-finite weights: Adam's step is
+bounded by the learning rate, and SGD's by 1e19 times the learning rate. A forward pass updates BatchNorm's running
+statistics before the gradient is known; with a skipped step the guard restores the statistics.
 
 On an accelerator a step waits once, for the losses and all that the guard needs.
 """
@@ -34,7 +34,7 @@ class NonFiniteGuard:
 
     Args:
         learner: its running statistics are read, and restored after an unusable update.
-        log: called with one line for a person.
+        log: writes one line to the log.
 
     Attributes:
         counts: the number of skipped updates by reason, for `dropped` in stats.jsonl.
@@ -46,17 +46,17 @@ class NonFiniteGuard:
         self.counts: Counter[str] = Counter()
         self._in_a_row = 0
         self.largest = 0.0
-        # Whether `zero_unless_usable` has dropped a gradient; it is read with the figures of the next step.
+        # Whether `zero_unless_usable` has dropped a gradient; it is read with the losses of the next step.
         self._was_zeroed: list[torch.Tensor] = []
 
     def dropped(self, others: Mapping[str, int]) -> dict[str, int]:
-        """`dropped` of stats.jsonl: these counts of the wire, with those of this guard."""
+        """`dropped` of stats.jsonl: the given counts of dropped messages, plus this guard's."""
         return dict(Counter(others) + self.counts)
 
     def gradients(
         self, section: Section, batch: Batch | None
     ) -> tuple[np.ndarray | torch.Tensor, dict[str, float], bool]:
-        """As `Learner.gradients`, and whether the gradient is usable; if not, zeros, and the learner is as before.
+        """As `Learner.gradients`, and whether the gradient is usable; if not, it is zeroed and the learner restored.
 
         Raises:
             UsageError: the gradients of more than a hundred steps in a row are unusable: the training has diverged.
@@ -91,13 +91,13 @@ class NonFiniteGuard:
         return dict(zip(losses, found[2:], strict=False)), bool(found[0])
 
     def zero_unless_usable(self, gradient: torch.Tensor) -> torch.Tensor:
-        """A gradient on an accelerator, or zeros where it is not usable; to skip the step would take a second wait."""
+        """A gradient on an accelerator, or zeros where it is not usable; skipping the step would take a second wait."""
         is_unusable = ~(_largest(gradient) < LARGEST)
         self._was_zeroed.append(is_unusable)
         return gradient.masked_fill(is_unusable, 0)
 
     def passes(self, update: np.ndarray, before: np.ndarray | torch.Tensor) -> bool:
-        """Whether an update is usable; if not, the statistics are those from before again. Raises as `gradients`."""
+        """Whether an update is usable; if not, the running statistics are restored. Raises as `gradients`."""
         if self.allows(update, self.is_sound()):
             return True
         self._learner.restore(before)
@@ -148,7 +148,7 @@ class NonFiniteGuard:
 
 
 def _largest(gradient: torch.Tensor) -> torch.Tensor:
-    """The largest magnitude, a scalar; NaN where there is one, and 0 of a network that is local as a whole."""
+    """The largest magnitude, a scalar; NaN if any value is, and 0 for an entirely local network."""
     if not len(gradient):
         return gradient.new_zeros(())
     lowest, highest = torch.aminmax(gradient)
@@ -157,7 +157,7 @@ def _largest(gradient: torch.Tensor) -> torch.Tensor:
 
 def is_usable(gradient: np.ndarray) -> bool:
     """Whether all values are finite and small enough to be squared."""
-    # For a small model the threads of `norm` take longer than the sum. `vdot` does not warn of an overflow.
+    # For a small model the threads of `norm` take longer than the sum. `vdot` does not warn about an overflow.
     if gradient.size <= SMALL_VALUES and np.vdot(gradient, gradient) < LARGEST:
         return True
     magnitude = norm(gradient.reshape(-1))

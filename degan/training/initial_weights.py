@@ -1,9 +1,10 @@
 """`init_from`: a new run starts with the weights of an earlier one, and with a new optimiser.
 
-All workers take the shared tensors from one checkpoint, so they start alike. Local tensors come from the earlier worker
-of the same number. A tensor of another shape keeps its new random values.
+All workers take the shared tensors from one checkpoint, so they start identically. Local tensors come from the earlier
+worker of the same number. A tensor of another shape keeps its new random values.
 
-Classes are matched by name: each takes its own weights along, wherever it stood, and a new class keeps random ones.
+Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
+ones.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from degan.training.protocol import State
 
 
 def load(learner: GradientLearner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
-    """Give a new learner the weights of `settings.init_from`; returns a line that says which.
+    """Load `settings.init_from` into a new learner; returns a line for the log.
 
     Args:
         class_names: of the data, in label order; empty where they are unknown.
@@ -142,7 +143,7 @@ def _check_by_position(
 
 
 def digest(learner: GradientLearner) -> str:
-    """A digest of the shared parameters, by which workers see that they start alike. Rounding is no difference."""
+    """A digest of the shared parameters, to verify that all workers start identically. It ignores rounding."""
     halves = torch.from_numpy(learner.parameters((0, learner.size))).to(torch.bfloat16).view(torch.int16)
     return hashlib.sha256(halves.numpy().tobytes()).hexdigest()[:16]
 

@@ -1,4 +1,4 @@
-"""What a script keeps over a resume beside its model: the objects of `keep=`, and the global random generators."""
+"""What a script keeps across a resume besides its model: the objects of `keep=`, and the global random generators."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.errors import UsageError
 from degan.training import state_tree
 from degan.training.random_generators import exchange, generators_of
 
-# The tensors of each object, by its place in `keep`; those of the generators come last.
+# The tensors of each object, by its index in `keep`; those of the generators come last.
 Kept = list[dict[str, torch.Tensor]]
 
 
@@ -23,7 +23,7 @@ class KeptState:
 
     Args:
         keep: objects with `state_dict` and `load_state_dict`, or generators of torch or numpy.
-        device: whose random generator is kept beside the CPU's.
+        device: whose random generator is saved in addition to the CPU's.
 
     Raises:
         UsageError: `keep` has something else.
@@ -55,7 +55,7 @@ class KeptState:
         return [*found, state_tree.flatten(generators)]
 
     def load(self, kept: Kept) -> None:
-        """The inverse of `saved`. Raises UsageError: it is of other objects."""
+        """The inverse of `saved`. Raises UsageError: it belongs to other objects."""
         *states, ((version, words, gauss), numpy, of_torch) = map(state_tree.unflatten, kept)
         before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
         if before != now:
@@ -74,7 +74,7 @@ class KeptState:
             generator.set_state(state)
 
     def reseed(self, secret: int) -> None:
-        """Make the global generators, and those of `keep`, go on in a way that only the secret's holder knows."""
+        """Reseed the global generators and those of `keep`, so that only the secret's holder can predict them."""
         random.seed(_mixed(secret, random.getstate()))
         np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
         for one in (*generators_of(self._device), *self.objects):
@@ -85,7 +85,7 @@ class KeptState:
 
 
 def _mixed(secret: int, state: Any) -> int:
-    """A seed of 64 bits; processes whose generators were alike stay so."""
+    """A seed of 64 bits; processes with equal generator states get equal seeds."""
     digest = hashlib.sha256(repr((secret, state)).encode()).digest()
     return int.from_bytes(digest[:8], "big")
 

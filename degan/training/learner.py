@@ -1,7 +1,7 @@
 """The learner: named networks in training, with one vector of all their parameters and an optimiser for each.
 
-The vector is the networks' parameters one after the other, each flattened in module order. All parameters are in one
-tensor and all gradients in another, so an exchange on the CPU copies nothing. A moving average of a network is one more
+The vector is the concatenation of the networks' parameters, each flattened in module order. All parameters are in one
+tensor and all gradients in another, so an exchange on the CPU copies nothing. The EMA of a network is one more
 network, without an optimiser. `degan.training.names` has the names under which the state is saved and sent.
 
 Invariant: `size`, `sizes`, `parameters`, `statistics`, `gradients`, `state` and their inverses are all that a runner
@@ -39,18 +39,18 @@ from degan.training.transfers import copy_into
 from degan.utils import memory
 from degan.utils.seeds import libraries_aside, libraries_seeded
 
-# The counter of the steps of an average.
+# The name of the EMA's step counter.
 APPLIED = "applied"
 LOCAL_APPLIED = f"{APPLIED}.{LOCAL}"
-# How many first values of a tensor, and how many tensors by name, tell workers apart that have others.
+# Workers compare the first `COMPARED` values of each untrained tensor, and the first `NAMED` tensors by name.
 COMPARED, NAMED, UNTRAINED = 1000, 20, "model (values of"
-# The names of torch's global generators in a checkpoint: the processor's, and that of the worker's GPU.
+# The names of torch's global generators in a checkpoint: the CPU's, and the worker's GPU's.
 GENERATORS = "global", "device"
 _NOTHING = np.zeros(0, np.float32)
 
 
 class NetworkSection(tuple[int, int]):
-    """The section of one network. The indices alone are ambiguous where a network is local as a whole."""
+    """The section of one network. The indices alone are ambiguous where a network is entirely local."""
 
     network: str
 
@@ -66,11 +66,11 @@ class GradientLearner(Learner):
     Args:
         networks: the trained networks by name, in the order of the vector.
         rates: each network's learning rate.
-        average: a copy of the first network that becomes its moving average; None for no average. It is in evaluation
-            mode only while somebody looks: layers may compute something from their weights when they enter that mode.
+        average: a copy of the first network that becomes its EMA; None for no EMA. It is in evaluation mode only while
+            it is observed, because layers may cache values from their weights when they enter that mode.
         optimiser: algorithm, betas and decay.
         sample_shape: the shape of one sample.
-        device: the device of the computations.
+        device: where the networks run.
         keep_local: patterns of the tensors that stay at this worker.
 
     Attributes:
@@ -96,7 +96,7 @@ class GradientLearner(Learner):
         keep_local: Sequence[str] = (),
     ):
         self.sample_shape, self.device = tuple(sample_shape), device
-        # Whether an array can have the memory of a tensor.
+        # Whether numpy arrays can share memory with the tensors.
         self._is_near = device.type == "cpu"
         self._optimiser, self._share = optimiser, 1.0
         self._rates = {name: optimiser.lr_scale * rate for name, rate in rates.items()}
@@ -125,7 +125,7 @@ class GradientLearner(Learner):
         self._wrappers: list[Callable[[Any], None]] = []
 
     def adapt_to(self, shard: Shard) -> None:
-        """Before the first step: compute what the training needs to know of the worker's data; here nothing."""
+        """Before the first step: compute what training needs from the worker's data; by default nothing."""
 
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
         """Let a function wrap the methods of this learner, and later those of each object that is attached to it."""
@@ -147,7 +147,7 @@ class GradientLearner(Learner):
         }
 
     def scale_rates(self, share: float) -> None:
-        """From now on learn at this share of the settings' learning rates."""
+        """Scale the configured learning rates by this factor from now on."""
         self._share = share
         for name, optimiser in self._optimisers.items():
             optimiser.rate = share * self._rates[network_of(name)]
@@ -159,21 +159,21 @@ class GradientLearner(Learner):
             local.rate = rate
 
     def clip(self, flat: Flat) -> None:
-        """Scale the gradient of a network down to the largest norm of the settings; 0 is none."""
+        """Clip a network's gradient to the norm `optimiser.clip`; 0 disables clipping."""
         if self._optimiser.clip:
             norm = torch.linalg.vector_norm(flat.gradient).hypot(torch.linalg.vector_norm(flat.local.gradient))
-            # A gradient of zeros stays, and one that is not finite remains so, for the guard to find.
+            # A zero gradient stays zero, and a non-finite one stays non-finite, for the guard to find.
             factor = (self._optimiser.clip / norm).clamp(max=1.0)
             flat.gradient.mul_(factor)
             flat.local.gradient.mul_(factor)
 
-    # --- sizes and facts --------------------------------------------------------------------------
+    # --- sizes and metadata -----------------------------------------------------------------------
 
     @property
     def modules(self) -> dict[str, nn.Module]:
         """The networks by name."""
         if AVERAGE in self._flats:
-            # Tensors without an average, such as a count of steps, have the first network's present values.
+            # Tensors without an EMA, such as a step count, take the first network's current values.
             self._flats[AVERAGE].take_others(self._first)
         return {name: flat.module for name, flat in self._flats.items()}
 
@@ -193,15 +193,14 @@ class GradientLearner(Learner):
 
     @property
     def is_personal(self) -> bool:
-        """Whether the network that a run shows has local tensors, so that it differs from worker to worker."""
+        """Whether the run's main network has local tensors, so that it differs between workers."""
         return not self._first.local.is_empty
 
     @contextlib.contextmanager
     def lent(self, seed: int) -> Iterator[dict[str, nn.Module]]:
-        """The networks by name, for a person's code.
+        """The networks by name, for user code.
 
-        Afterwards each layer is in its own mode, a frozen parameter is frozen, and the random generators go on as if
-        nothing had been drawn. New weights stay.
+        Afterwards the layers' modes, the frozen flags and the random generators are restored. Changed weights persist.
 
         Args:
             seed: of the random numbers that the code draws.
@@ -219,7 +218,7 @@ class GradientLearner(Learner):
 
     @contextlib.contextmanager
     def observed(self, is_thread: bool = False) -> Iterator[None]:
-        """A context for evaluating and drawing: afterwards the random generators continue as if it had not been.
+        """A context for evaluation and sampling; it restores the random generators afterwards.
 
         Args:
             is_thread: other workers draw from the generators of numpy and Python meanwhile, so these are not reset.
@@ -238,10 +237,10 @@ class GradientLearner(Learner):
         return {"model (number of values)": self.size, "model (sample shape)": list(self.sample_shape)}
 
     def untrained_facts(self) -> dict[str, Any]:
-        """Figures of the frozen parameters and buffers, by which two workers see that these are the same.
+        """Fingerprints of the frozen parameters and buffers, which workers compare.
 
-        Of a tensor it is a sum of its first values, weighted by their places, with so few digits that another processor
-        has the same. Zeros and ones, as BatchNorm has them, say nothing.
+        A fingerprint is a position-weighted sum of a tensor's first values, rounded so that other CPUs agree. Tensors
+        of only zeros or only ones, as in a new BatchNorm, are left out.
         """
         found = {}
         for network, flat in self._trained.items():
@@ -255,7 +254,7 @@ class GradientLearner(Learner):
                     found[f"{network}.{name}"] = float(f"{total:.3g}")
         named = {f"{UNTRAINED} {name})": figure for name, figure in list(found.items())[:NAMED]}
         rest = list(found.values())[NAMED:]
-        # The facts travel to every worker, and must stay small.
+        # This metadata is sent to every worker, and must stay small.
         return named | ({f"{UNTRAINED} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
@@ -277,14 +276,14 @@ class GradientLearner(Learner):
 
     @property
     def rate(self) -> float:
-        """The present learning rate of the first network."""
+        """The current learning rate of the first network."""
         return next(iter(self._optimisers.values())).lr
 
     @functools.cached_property
     def sizes(self) -> dict[str, int]:  # type: ignore[override]
-        """Number of values by vector: parameters, running statistics, moments, then the EMA.
+        """Number of values by vector: parameters, running statistics, optimiser state, then the EMA.
 
-        A network that is local as a whole has no vectors.
+        An entirely local network has no vectors.
         """
         shared = {name: flat for name, flat in self._trained.items() if name not in self.local_networks}
         found = {name: flat.size for name, flat in shared.items()}
@@ -322,7 +321,7 @@ class GradientLearner(Learner):
         raise NotImplementedError
 
     def _answer(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
-        """The result of `gradients`: an array and numbers from a CPU, and tensors from a GPU, which are not awaited."""
+        """The result of `gradients`: an array and floats on a CPU; tensors on a GPU, without synchronising."""
         if not self._is_near:
             return self._gradient_of(section), dict(losses)
         return self._gradient_of(section), {name: loss.item() for name, loss in losses.items()}
@@ -355,7 +354,7 @@ class GradientLearner(Learner):
         # The user's optimiser has stepped them with the others.
         if local := self._optimisers.get(f"{name}.{LOCAL}"):
             local.step()
-        # Here and not in `average`, which in rounds only the workers that may lead call.
+        # Here and not in `average`, which in modes with rounds only potential leaders call.
         if flat is self._first and AVERAGE in self._flats:
             self._local_applied += 1
             self._flats[AVERAGE].local.move_towards(flat.local, 1 - self._decay(self._local_applied))
@@ -373,9 +372,9 @@ class GradientLearner(Learner):
         copy_into(self._values[section[0] : section[1]], torch.from_numpy(values))
 
     def average(self, section: Section, steps: int = 1) -> None:
-        """Update the moving average of the first network, if the section has that network; called after its update.
+        """Update the first network's EMA if the section covers that network; call it after the optimiser step.
 
-        The average is over weights and running statistics; its decay is warmed up over the first steps.
+        The EMA covers weights and running statistics; its decay is warmed up over the first steps.
 
         Args:
             steps: optimiser steps since the last call; they decay as much as one call for each step.
@@ -398,7 +397,7 @@ class GradientLearner(Learner):
     # --- running statistics -----------------------------------------------------------------------
 
     def statistics(self) -> np.ndarray:
-        """BatchNorm's running statistics of all networks, the average last, float32 (buffers,); a copy."""
+        """BatchNorm's running statistics of all networks, the EMA last, float32 (buffers,); a copy."""
         return to_numpy(self._statistics_of(self._flats.values()))
 
     def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
@@ -443,7 +442,7 @@ class GradientLearner(Learner):
         return vectors, counters
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
-        """Load vectors and counters; all others stay. A step count is loaded together with its moments.
+        """Load vectors and counters; all others stay. A step count is loaded only with its optimiser state.
 
         Raises:
             ValueError: a vector or a counter that this learner does not have, or one of another size.
@@ -468,7 +467,7 @@ class GradientLearner(Learner):
         return self.view(name) if name.endswith(f".{BUFFERS}") else self.view(name).copy()
 
     def view(self, name: str) -> np.ndarray:
-        """A vector of `sizes`, only to be read; on the CPU mostly the learner's own memory."""
+        """A vector of `sizes`, read-only; on the CPU usually not a copy."""
         network, _, part = name.partition(".")
         if part == BUFFERS:
             return to_numpy(self._flats[network].statistics())
@@ -485,7 +484,7 @@ class GradientLearner(Learner):
             copy_into(self._flats[network].values.data, values)
 
     def _counters(self) -> Counters:
-        """The step counts of the average, the optimisers and BatchNorm."""
+        """The step counts of the EMA, the optimisers and BatchNorm."""
         found = {APPLIED: self._applied} if AVERAGE in self._flats else {}
         found |= {name: self._optimisers[name].steps for name in self._trained}
         return found | {name: int(buffer) for name, buffer in self._whole_buffers()}
@@ -523,7 +522,7 @@ class GradientLearner(Learner):
         return moments, counters | ({LOCAL_APPLIED: self._local_applied} if has_average else {})
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
-        """The inverse of `local_state`. Raises KeyError: a moment or a counter is missing."""
+        """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
         for name, optimiser in self._local_optimisers.items():
             optimiser.steps = int(counters[name])
             for moment, vector in optimiser.moments.items():
@@ -536,14 +535,14 @@ class GradientLearner(Learner):
         return {name: optimiser for name, optimiser in self._optimisers.items() if name not in self._trained}
 
     def put_aside(self) -> Callable[[], None]:
-        """Copy all that training changes; returns the function that brings it back.
+        """Snapshot everything that training changes; returns a function that restores it.
 
         For workers that share a learner. The optimisers are not copied: each makes its own by `reset_optimisers`.
         """
         values = [group.values.data.clone() for group in self._groups]
         # In an exchange of gradients other workers take their turn between `gradients` and `apply`.
         pending = [(flat, flat.has_gradient, flat.local.gradient.clone()) for flat in self._trained.values()]
-        # By their names, because a person's module may replace a buffer.
+        # By name, because a custom module may replace a buffer.
         buffers = [
             (module, key, buffer.detach().clone())
             for module in self._with_buffers
@@ -573,7 +572,7 @@ class GradientLearner(Learner):
         return [module for flat in self._flats.values() for module in flat.module.modules() if len(module._buffers)]
 
     def seed_worker(self, worker: int) -> None:
-        """Let the learner's own random generators begin as those of a worker do; here there are none."""
+        """Seed the learner's own random generators for a worker; by default there are none."""
 
     # --- random generators ------------------------------------------------------------------------
 
@@ -595,7 +594,7 @@ def _load_statistics(groups: Sequence[Group], values: np.ndarray | torch.Tensor)
 
 
 def _check_memory(size: int, optimiser: Optimiser) -> None:
-    """Refuse networks that the host can hold and cannot train. Raises UsageError."""
+    """Refuse networks whose gradient and optimiser state do not fit into host memory. Raises UsageError."""
     moments = int(optimiser.momentum > 0) if optimiser.algorithm == "sgd" else len(MOMENTS)
     memory.check(4 * (1 + moments) * size, f"the gradient and optimiser of {size:,} weights", "use smaller networks")
 

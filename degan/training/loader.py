@@ -1,11 +1,11 @@
 """The training batches of a worker: read in its own process or by a `DataLoader`, and moved to its device.
 
-What always holds: the shard alone decides which samples a batch has, and its position counts the batches that were
+Invariants: the shard alone decides which samples a batch has, and its position counts the batches that were
 trained on, not those that were read ahead. With any `data.num_workers`, 0 included, all random generators begin each
 batch at a seed of (seed, worker, number of the batch). So a random augmentation is the same for any number of loader
 workers, and after a resume. Without the setting a dataset draws from the streams that the networks draw from.
 
-Images of 8 bits travel as bytes, from a loader worker and to the device, and become floats there.
+8-bit images are transferred as bytes, from a loader worker and to the device, and converted to floats there.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Numbered(NamedTuple):
 
 
 class _Failure(NamedTuple):
-    """In the place of a batch that a loader worker could not deliver."""
+    """Stands in for a batch that a loader worker could not deliver."""
 
     cause: str
 
@@ -59,7 +59,7 @@ class _Batches(Dataset[Any]):
     """The batches of a source by their number and indices, each with its own random numbers.
 
     Args:
-        generators: to be seeded beside the global ones.
+        generators: seeded in addition to the global ones.
     """
 
     def __init__(self, source: Source, seed: int, generators: Sequence[Any]):
@@ -69,8 +69,8 @@ class _Batches(Dataset[Any]):
             delattr(self._source, name)
 
     def read(self, number: int, indices: np.ndarray) -> Batch:
-        """As `Source.compact_batch`; afterwards all generators are as they were."""
-        # torch and numpy would make the same numbers of the same seed.
+        """As `Source.compact_batch`; all generators are restored afterwards."""
+        # torch and numpy would draw the same numbers from the same seed.
         of_others, of_libraries, of_torch = (spawn_seed(self._seed, number, kind) for kind in range(3))
         with (
             generators_seeded(of_others, self._generators),
@@ -87,7 +87,7 @@ class _Batches(Dataset[Any]):
 
 
 class _Queue(multiprocessing.queues.Queue):  # type: ignore[type-arg]
-    """A queue that reports a batch which it cannot send. The usual one drops it, and the reader waits for ever."""
+    """A queue that reports a batch which it cannot send. The default one drops it, and the reader hangs."""
 
     def _on_queue_feeder_error(self, error: Exception, message: tuple[int, object]) -> None:
         self.put((message[0], _Failure(f"the batch cannot be sent: {type(error).__name__}: {error}")))
@@ -95,7 +95,7 @@ class _Queue(multiprocessing.queues.Queue):  # type: ignore[type-arg]
 
 class _Process(multiprocessing.context.ForkProcess):
     def terminate(self) -> None:
-        """It ignores SIGTERM, with which torch and the end of the interpreter would end it."""
+        """Kill it, because it ignores the SIGTERM that torch and the exiting interpreter send."""
         self.kill()
 
 
@@ -114,12 +114,12 @@ class _Forks(multiprocessing.context.ForkContext):
 
 
 class Loader:
-    """See `degan.data.shard.Reader`. Its processes start with the first batch, and again after a jump of the position.
+    """See `degan.data.shard.Reader`. Its processes start with the first batch, and restart after a seek.
 
     Args:
         source: the training part.
         device: of the networks.
-        generators: those of the process that the dataset may draw from, beside the ones that it holds.
+        generators: those of the process that the dataset may draw from, besides those that it holds.
     """
 
     def __init__(
@@ -184,14 +184,14 @@ class Loader:
         return found.batch
 
     def _await(self, deadline_s: float) -> _Numbered | _Failure:
-        """The next result of the loader workers. Raises DataError: one of them has ended, or the time is over."""
+        """The next result of the loader workers. Raises DataError: one of them has ended, or the timeout expired."""
         assert self._ahead is not None, "they have been started"
         while True:
             began_s = time.perf_counter()
             try:
                 return next(self._ahead)
             except (RuntimeError, OSError, EOFError) as error:
-                # torch looks at its processes only when its own timeout is over, and has no error type for that.
+                # torch checks its processes only when its own timeout expires, and has no error type for that.
                 now_s, cause = time.perf_counter(), str(error).partition("\n")[0]
                 is_poll = isinstance(error, RuntimeError) and now_s - began_s > 0.9 * POLL_S
             if ended := self._ended(0 if is_poll else 0.1):
@@ -203,9 +203,10 @@ class Loader:
     def _start(self, shard: Shard, number: int) -> Iterator[_Numbered | _Failure]:
         assert self._batches is not None and self._data.num_workers, "there are loader workers"
         parent = os.getpid()
-        # The fork must not fall into another thread's use of the dataset.
+        # Do not fork while another thread uses the dataset.
         with TURN, _sigchld_restored(), warnings.catch_warnings():
-            # Of more workers than cores, which is right for slow storage, and of forking beside threads.
+            # torch warns about more workers than cores, which suits slow storage, and Python about forking with
+            # threads.
             warnings.simplefilter("ignore")
             loader = DataLoader(
                 self._batches,
@@ -217,7 +218,7 @@ class Loader:
                 timeout=POLL_S,
                 worker_init_fn=lambda _: _begin_worker(parent),
                 multiprocessing_context=self._forks,
-                # Else it draws a seed from the stream of the dropout masks.
+                # Otherwise it draws a seed from the stream of the dropout masks.
                 generator=torch.Generator(),
                 prefetch_factor=self._data.prefetch_factor or PREFETCH_FACTOR,
             )
@@ -227,7 +228,7 @@ class Loader:
                 raise UsageError(f"data.num_workers: cannot start loader workers ({error}); lower it") from None
 
     def _ended(self, wait_s: float) -> str:
-        """How a loader worker has ended; "" where all live. A process closes its connections a moment before."""
+        """How a loader worker has ended; "" if all are alive. A process closes its connections a moment before."""
         for process in self._forks.processes:
             process.join(wait_s)
             if (code := process.exitcode) is not None:
@@ -245,7 +246,7 @@ class Loader:
 
 
 def _begin_worker(parent: int) -> None:
-    """In a loader worker. A terminal or a scheduler signals all processes, and the step needs its batches to end."""
+    """Ignore signals: a terminal or a scheduler signals all processes, and the current step still needs batches."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     if sys.platform == "linux":
@@ -255,7 +256,7 @@ def _begin_worker(parent: int) -> None:
 
 @contextlib.contextmanager
 def _sigchld_restored() -> Iterator[None]:
-    """Remove the handler with which torch raises the end of a loader worker in whichever line is running."""
+    """Remove torch's SIGCHLD handler, which raises at an arbitrary line when a loader worker dies."""
     before = signal.getsignal(signal.SIGCHLD)
     try:
         yield

@@ -16,7 +16,7 @@ NAMES = ("non_saturating", "least_squares", "hinge", "wasserstein_gp", "heuristi
 # The losses of which `mustangs` draws one for each batch.
 MUSTANGS = ("non_saturating", "least_squares", "heuristic")
 
-# Samples to logits.
+# Maps samples to logits.
 Discriminator = Callable[[torch.Tensor], torch.Tensor]
 
 
@@ -82,7 +82,7 @@ def gradient_penalty(
     discriminator with this penalty: BatchNorm makes one sample's logit depend on the others.
 
     Args:
-        real, fake: (batch, *sample_shape), one fake a real; no gradient flows into them.
+        real, fake: (batch, *sample_shape), one fake for each real; no gradient flows into them.
         generator: draws the mixing weights, uniform in [0, 1); may be on another device.
 
     Raises:

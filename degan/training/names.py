@@ -1,7 +1,7 @@
 """The names of a learner's vectors, and the lists of names that are sent together.
 
 `generator` holds a network's trainable parameters, `generator.buffers` its running statistics, `generator.exp_avg` and
-`generator.exp_avg_sq` Adam's moments. `ema` and `ema.buffers` are the moving average. The order of a list is the order
+`generator.exp_avg_sq` Adam's state. `ema` and `ema.buffers` are the EMA. The order of a list is the order
 of the values on the wire.
 """
 
@@ -36,22 +36,22 @@ def network_of(name: str) -> str:
 
 
 def of_model(names: Iterable[str], has_moments: bool = False) -> list[str]:
-    """The trained vectors: all parameters, then all running statistics, then the moments if wanted."""
+    """The trained vectors: all parameters, then all running statistics, then optionally the optimiser state."""
     return [name for name in names if network_of(name) != AVERAGE and (has_moments or not is_moment(name))]
 
 
 def of_average(names: Iterable[str]) -> list[str]:
-    """The moving average: its parameters, then its running statistics; empty where a learner has no average."""
+    """The EMA's parameters, then its running statistics; empty if the learner has no EMA."""
     return [name for name in names if network_of(name) == AVERAGE]
 
 
 def of_network(names: Iterable[str], network: str, has_moments: bool = True) -> list[str]:
-    """One network: its parameters, its running statistics, its moments if wanted."""
+    """One network: its parameters, its running statistics, and optionally its optimiser state."""
     return [name for name in names if network_of(name) == network and (has_moments or not is_moment(name))]
 
 
 def joined(vectors: Mapping[str, np.ndarray], out: np.ndarray | None = None) -> np.ndarray:
-    """The vectors joined end to end, float32; a copy, in `out` where that is given."""
+    """The concatenated vectors, float32; a copy, in `out` where that is given."""
     return np.concatenate([np.zeros(0, np.float32), *vectors.values()], out=out)
 
 

@@ -1,7 +1,7 @@
 """SGD, Adam and AdamW on one vector, by the functions of torch.optim instead of its classes.
 
 The classes load torch's compiler (`torch._dynamo`) with the first step, about 3 s of CPU time in every process,
-although nothing is compiled here. The functions compute the same, bit for bit.
+although nothing is compiled here. The functions give bitwise equal results.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from degan.settings.schema.models import Optimiser
 from degan.training.names import MOMENTS, MOMENTUM
 from degan.training.transfers import copy_into
 
-# The values that torch.optim.SGD and torch.optim.Adam take where a person gives none.
+# The defaults of torch.optim.SGD and torch.optim.Adam.
 SGD: dict[str, Any] = {"dampening": 0, "nesterov": False, "maximize": False}
 ADAM: dict[str, Any] = {"eps": 1e-8, "amsgrad": False, "maximize": False}
 
@@ -29,10 +29,10 @@ class Descent:
     Args:
         values: float32 (parameters,); its `.grad` is the gradient.
         rate: the learning rate.
-        weight_decay, momentum: as of `torch.optim.SGD`.
+        weight_decay, momentum: as in `torch.optim.SGD`.
 
     Attributes:
-        moments: the vectors that the algorithm keeps, float32 (parameters,), by name.
+        moments: the optimiser state, float32 (parameters,), by name.
         steps: the count of steps on which the next step depends; always 0 here.
     """
 

@@ -14,20 +14,20 @@ from degan.training import precision
 from degan.training.channels_last import ChannelsLast
 from degan.training.precision import LossScale
 
-# In a checkpoint, before the name of a scale.
+# In a checkpoint, the prefix of a loss scale's key.
 SCALE = "loss_scale."
 
 Result = TypeVar("Result")
 
 
 class Passes:
-    """The passes of some networks. Without mixed precision and channels-last weights they are torch's own.
+    """The passes of some networks. Without mixed precision and channels-last weights they add nothing to torch's.
 
     Args:
-        networks: as of `ChannelsLast`.
+        networks: as in `ChannelsLast`.
 
     Attributes:
-        dtype: of autocast; None for none.
+        dtype: of autocast; None without mixed precision.
         is_scaled: whether losses are scaled.
 
     Raises:
@@ -44,7 +44,7 @@ class Passes:
         self._first_scale = precision.FIRST_SCALE
 
     def forward(self, function: Callable[..., Result]) -> Callable[..., Result]:
-        """A function that makes forward passes, as the training calls it; its results are float32."""
+        """Wrap a function that runs forward passes in autocast and channels-last; its results are float32."""
         if self.dtype is None and not self.channels_last:
             return function
 
@@ -66,8 +66,8 @@ class Passes:
 
         Args:
             name: of the loss's scale.
-            gradients: all that the pass adds to.
-            run: makes the pass.
+            gradients: the tensors into which the pass accumulates.
+            run: runs the pass.
         """
         if self._is_plain:
             run(loss)
@@ -84,7 +84,7 @@ class Passes:
 
     @contextlib.contextmanager
     def on_trial(self) -> Iterator[None]:
-        """A context for passes that only try the networks: no scale lets a gradient overflow, and none changes."""
+        """A context for trial passes: the loss scale is 1, and the real scales stay unchanged."""
         before = self._scales, self._first_scale
         self._scales, self._first_scale = {}, 1.0
         try:
@@ -97,6 +97,6 @@ class Passes:
         return {SCALE + name: torch.stack(scale) for name, scale in self._scales.items()}
 
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
-        """The inverse of `state`, among other tensors; a scale that is missing begins again."""
+        """The inverse of `state`, ignoring other keys; a missing scale is reinitialised."""
         found = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
         self._scales = {name: LossScale(*one.to(self._device)) for name, one in found.items() if self.is_scaled}

@@ -27,7 +27,7 @@ SCALE_LIMITS = 1.0, 2.0**32
 
 
 def has_bfloat16(device: torch.device) -> bool:
-    """Whether a device computes in bfloat16, and does not only emulate it: of NVIDIA's GPUs those from 8.0 on."""
+    """Whether a device computes in bfloat16, without emulation; NVIDIA GPUs do from compute capability 8.0."""
     if device.type == "mps":
         return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     if device.type != "cuda" or torch.version.hip is not None:
@@ -63,7 +63,7 @@ def grad_scaler(device: torch.device, dtype: torch.dtype | None) -> GradScaler:
 
 
 def as_float32(outputs: Any) -> Any:
-    """Outputs of any structure, with float32 in the place of the 16-bit types."""
+    """Outputs of any structure, with 16-bit tensors cast to float32."""
     return tree_map_only(torch.Tensor, lambda one: one.float() if one.dtype in HALVES else one, outputs)
 
 
@@ -78,7 +78,7 @@ def _with_float32_outputs(network: nn.Module) -> Iterator[None]:
 
 
 def give_float32(network: nn.Module) -> torch.utils.hooks.RemovableHandle | None:
-    """Let calls of a network return float32, so that a loss sums in that type. TorchScript takes no hook."""
+    """Make a network return float32, so that a loss sums in that type. TorchScript takes no hook."""
     return None if isinstance(network, torch.jit.ScriptModule) else network.register_forward_hook(_float32_outputs)
 
 
@@ -105,7 +105,7 @@ class LossScale(NamedTuple):
 
     Attributes:
         factor: float32 (), a power of two.
-        streak: float32 (), the finite gradients since it has changed.
+        streak: float32 (), the number of finite gradients since the factor last changed.
     """
 
     factor: torch.Tensor

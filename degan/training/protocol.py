@@ -5,7 +5,7 @@
 | a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls | `degan.training.learner` |
 | the user's script | `own_pass` | `degan.training.script_learner` |
 
-A part that only some learners have is None, empty or a refusal here, so nothing above asks for a learner's kind.
+A part that only some learners have is None, empty or a refusal here, so callers never check a learner's type.
 `degan.training.names` has the names of the vectors.
 """
 
@@ -27,13 +27,14 @@ from degan.training.summed import Summed
 
 # float32, one-dimensional, by name.
 Vectors = dict[str, np.ndarray]
-# Steps of an optimiser by network, batches that a BatchNorm layer has seen, steps of the average.
+# Steps of an optimiser by network, batches that a BatchNorm layer has seen, steps of the EMA.
 Counters = dict[str, int]
 State = dict[str, torch.Tensor]
 # The slice of the vector that a local step updates: the index of its first value, and of the one after its last.
 Section = tuple[int, int]
 # A gradient, float32 (section's size,), and the losses by name. From a CPU these are an array and numbers. From a GPU
-# they are tensors there, so that nobody waits before `degan.training.guard` asks for all figures of a step at once.
+# they are tensors there, so that nothing synchronises until `degan.training.guard` fetches all values of a step at
+# once.
 Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
 Metrics = TypeVar("Metrics")
@@ -45,7 +46,7 @@ class LeftError(UsageError):
 
 
 class ByClass(NamedTuple):
-    """A generator that draws by class: samples for latents and labels, the size of a latent, the classes it knows."""
+    """A conditional generator: a function of latents and labels, the latent size, and the classes it knows."""
 
     sample: Callable[..., torch.Tensor]
     latent: int
@@ -53,7 +54,7 @@ class ByClass(NamedTuple):
 
 
 def refuse_steps() -> NoReturn:
-    """For whoever looks into a pass that a learner takes as a whole. Raises ValueError."""
+    """Refuse access to single steps of a learner that runs whole passes. Raises ValueError."""
     raise ValueError("a script gives its weights after each train(), and no gradients, batches or learning rate")
 
 
@@ -62,14 +63,14 @@ class Learner:
 
     Attributes:
         size: the number of values in the vector: all trainable parameters that are not local.
-        sizes: the number of values by vector: parameters, running statistics, moments, then the EMA.
-        local_networks: the names of the networks that are local as a whole.
+        sizes: the number of values by vector: parameters, running statistics, optimiser state, then the EMA.
+        local_networks: the names of the networks that are entirely local.
         losses: the names of the losses of each step.
         classes, sample_shape: of the data; 1 and () where degan does not read it.
-        samples: how many its worker holds; set by whoever has the shard.
+        samples: the size of its worker's shard; set by the shard's owner.
         latent: the size of its generator's input; 0 without one.
         starts_alike: whether all workers build the same initial weights; otherwise one sends its own.
-        own_pass: trains once, and returns its figures; None where the runtime takes the steps. Raises `LeftError`.
+        own_pass: trains once, and returns its losses; None where the runtime takes the steps. Raises `LeftError`.
         has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
         summed: the part of the network that is computed from sums over the data.
         frozen: the parameters that its checkpoints leave out.
@@ -107,7 +108,7 @@ class Learner:
 
     @property
     def blueprint(self) -> bytes:
-        """What the organiser needs to name the tensors of the final model; empty where the settings tell that."""
+        """What the organiser needs to name the tensors of the final model; empty if the settings suffice."""
         return b""
 
     @property
@@ -127,7 +128,7 @@ class Learner:
 
     @property
     def is_personal(self) -> bool:
-        """Whether the network that a run shows has local tensors, so that it differs from worker to worker."""
+        """Whether the run's main network has local tensors, so that it differs between workers."""
         return False
 
     def parameters(self, section: Section) -> np.ndarray:
@@ -151,7 +152,7 @@ class Learner:
         raise NotImplementedError
 
     def view(self, name: str) -> np.ndarray:
-        """A vector of `sizes`, only to be read."""
+        """A vector of `sizes`, read-only."""
         raise NotImplementedError
 
     def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
@@ -163,7 +164,7 @@ class Learner:
         raise NotImplementedError
 
     def average(self, section: Section, steps: int = 1) -> None:
-        """Update the EMA, if there is one, after so many steps of a section."""
+        """Update the EMA, if there is one, after `steps` steps of a section."""
 
     # --- the steps that the runtime takes, unless there is an `own_pass` ---------------------------
 
@@ -180,14 +181,14 @@ class Learner:
         refuse_steps()
 
     def skip_step(self) -> None:
-        """In the place of `apply` after a skipped batch, which still counts for a schedule."""
+        """Called instead of `apply` after a skipped batch, which still counts for a schedule."""
 
     def local_gradients(self) -> list[torch.Tensor]:
         """The gradients of the local parameters that the next `apply` would use."""
         return []
 
     def snapshot(self) -> np.ndarray | torch.Tensor:
-        """All that `gradients` changes beside the gradient."""
+        """Everything that `gradients` changes other than the gradient."""
         refuse_steps()
 
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
@@ -196,11 +197,11 @@ class Learner:
 
     @property
     def rate(self) -> float:
-        """The present learning rate of the first network; NaN where degan does not know it."""
+        """The current learning rate of the first network; NaN where degan does not know it."""
         return float("nan")
 
     def scale_rates(self, share: float) -> None:
-        """From now on learn at this share of the settings' learning rates."""
+        """Scale the configured learning rates by this factor from now on."""
         refuse_steps()
 
     def set_rate(self, network: str, rate: float) -> None:
@@ -224,7 +225,7 @@ class Learner:
         return {}
 
     def observed(self, is_thread: bool = False) -> contextlib.AbstractContextManager[None]:
-        """A context for evaluating and drawing, after which training continues as if it had not been."""
+        """A context for evaluation and sampling that leaves training unaffected."""
         return contextlib.nullcontext()
 
     def lent(self, seed: int) -> contextlib.AbstractContextManager[dict[str, nn.Module]]:
@@ -244,7 +245,7 @@ class Learner:
         raise ValueError("only a GAN can draw from a mixture of generators")
 
     def by_class(self) -> ByClass | None:
-        """Its generator, if that draws by class."""
+        """Its generator, if it is conditional."""
         return None
 
     # --- the state, for a checkpoint --------------------------------------------------------------
@@ -259,11 +260,11 @@ class Learner:
         return None
 
     def local_state(self) -> tuple[State, Counters]:
-        """The moments of the local tensors' optimisers, on the CPU, and their counters."""
+        """The optimiser state of the local tensors, on the CPU, and their counters."""
         return {}, {}
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
-        """The inverse of `local_state`. Raises KeyError: a moment or a counter is missing."""
+        """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
 
     def random_state(self) -> State:
         """The random generators that the runtime keeps for it, as uint8 tensors by name."""

@@ -1,10 +1,9 @@
-"""torch's global random generators: a process has one for the processor, and one for each GPU, also where several
-workers are threads of the process.
+"""Seeding of torch's global random generators, which all threads of a process share: one for the CPU, one per GPU.
 
 Networks draw their initial weights from them, and dropout its masks. `seeded` is for the weights. `OwnGenerator` gives
 a worker a state of its own, so that its masks and checkpoints are those of a worker in a process of its own.
 
-What always holds: of the threads that use these two, one at a time draws.
+Invariant: among the threads that use these two, only one draws at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import torch
 
 # The lock belongs to the process, as the generator does.
 _LOCK = threading.RLock()
-# For others who draw from the global generators.
+# For other code that draws from the global generators.
 TURN = _LOCK
 
 
@@ -57,7 +56,7 @@ Generator = torch.Generator | _OfDevice
 
 
 def generators_of(device: torch.device) -> list[Generator]:
-    """torch's global generators that networks on a device draw from: the processor's, then the GPU's if it is one."""
+    """torch's global generators that networks on a device draw from: the CPU's, then the accelerator's, if any."""
     if device.type in ("cpu", "meta"):
         return [torch.default_generator]
     return [torch.default_generator, _OfDevice(device)]
@@ -65,7 +64,7 @@ def generators_of(device: torch.device) -> list[Generator]:
 
 @contextlib.contextmanager
 def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
-    """A context in which the generators begin at a seed; their states are restored afterwards.
+    """A context in which the generators are seeded; their states are restored afterwards.
 
     Args:
         device: of the networks that draw.
@@ -82,7 +81,7 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
 
 
 def exchange(generators: Sequence[Generator], states: Sequence[torch.Tensor] = ()) -> list[torch.Tensor]:
-    """Set the state of each generator, where there are states; returns the states before."""
+    """Set the generators' states, if any are given; returns the previous states."""
     before = [one.get_state() for one in generators]
     for one, state in zip(generators, states, strict=False):
         one.set_state(state)
@@ -104,7 +103,7 @@ class OwnGenerator:
         self._is_in_use = False
 
     def hold(self, learner: Any) -> None:
-        """Let every public method of a learner draw from this state. One learner at a time computes."""
+        """Wrap a learner's public methods so that they draw from this state. Only one learner runs at a time."""
         for name, _ in inspect.getmembers(type(learner), inspect.isfunction):
             if not name.startswith("_"):
                 setattr(learner, name, self._drawing(getattr(learner, name)))
@@ -113,7 +112,7 @@ class OwnGenerator:
         @functools.wraps(method)
         def call(*arguments: Any, **named: Any) -> Any:
             with _LOCK:
-                if self._is_in_use:  # A method that another one has called.
+                if self._is_in_use:  # A nested call.
                     return method(*arguments, **named)
                 others = exchange(self._generators, self._states)
                 self._is_in_use = True

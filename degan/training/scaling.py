@@ -1,11 +1,11 @@
-"""A vector is scaled into float16's range by a power of two, exactly, and back.
+"""Exact scaling of a vector into float16's range by a power of two, and back.
 
 float16 holds values between 2^-24 and 2^16. Gradients at generated samples can have any size: they are divided by
-the number of samples, and small where the discriminator is sure. The scale puts the largest value just below 2^15;
+the number of samples, and small where the discriminator is confident. The scale puts the largest value just below 2^15;
 then every value down to 2^-39 of the largest is kept.
 
-What always holds: a power of two changes no digit of a float32 that stays in its own range. So the only loss is the
-precision that float16 does not have; the way back is exact.
+Invariant: a power of two leaves the mantissa of a float32 unchanged, unless it overflows or underflows. So the only
+loss is the precision that float16 does not have; unscaling is exact.
 """
 
 from __future__ import annotations

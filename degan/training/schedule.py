@@ -1,4 +1,4 @@
-"""Learning rates over a run: up during the warm-up, then as they are, or down to zero on a line or half a cosine.
+"""Learning rate schedules: a linear warm-up, then constant, or a linear or cosine decay to zero.
 
 Source: Loshchilov and Hutter, "SGDR: Stochastic Gradient Descent with Warm Restarts", ICLR 2017 (arXiv:1608.03983),
 equation 5, without restarts.
@@ -12,7 +12,7 @@ from degan.settings.schema.models import Optimiser
 
 
 def share(optimiser: Optimiser, step: int, steps: int) -> float:
-    """The share of its learning rate that a network has in a step.
+    """The factor on the learning rates in a step.
 
     Args:
         step: from 1 to `steps`, the length of the run.
@@ -20,7 +20,7 @@ def share(optimiser: Optimiser, step: int, steps: int) -> float:
     warm_up = optimiser.warm_up
     if step <= warm_up:
         return step / warm_up
-    # The last step still learns something.
+    # The last step's rate is still positive.
     done = (step - 1 - warm_up) / (steps - warm_up)
     if optimiser.schedule == "linear":
         return 1 - done

@@ -119,7 +119,7 @@ class ScriptLearner(SharedWeights):
     Args:
         tensors: of the script; also an attribute.
         samples: how many it trains on.
-        own_pass: lets the script take one pass, between `push` and `pull`; returns its figures.
+        own_pass: lets the script take one pass, between `push` and `pull`; returns its losses.
         is_alone: whether the run has no other worker. Values that are finer than float32 then stay as they are.
 
     Raises:
@@ -164,7 +164,7 @@ class ScriptLearner(SharedWeights):
             tensors[name].fill_(count)
 
     def _is_finer(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
-        """Whether a lone worker's tensor has the values of its part, with more digits."""
+        """Whether a lone worker's tensor has the values of its part, at a higher precision."""
         return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
@@ -178,7 +178,7 @@ class ScriptLearner(SharedWeights):
 
     @property
     def is_rounded(self) -> bool:
-        """Whether `model_tensors` has fewer digits than the vectors."""
+        """Whether `model_tensors` has a lower precision than the vectors."""
         entries = (*self.layout.trained, *self.layout.statistics)
         return any(one.dtype not in ("float32", "float64", "complex64", "complex128") for one in entries)
 
@@ -190,7 +190,7 @@ class ScriptLearner(SharedWeights):
 
 @torch.no_grad()
 def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) -> None:
-    """Give tensors the saved values of their names, or none of them any.
+    """Copy the saved values into the tensors by name, all or nothing.
 
     Raises:
         UsageError: a tensor is missing, unknown, or of another shape.

@@ -33,7 +33,7 @@ from degan.training.names import CLASSIFIER
 
 Tensors = dict[str, torch.Tensor]
 
-# By module and class, the attribute in which a wrapper has its network.
+# By module and class, the attribute in which a wrapper holds its network.
 WRAPPERS = {
     ("torch.nn.parallel", "DistributedDataParallel"): "module",
     ("torch.nn.parallel", "DataParallel"): "module",
@@ -50,7 +50,7 @@ MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
 
 
 class Entry(NamedTuple):
-    """A shared tensor: its names, of which a tied one has several, its shape, and its type as in `float32`."""
+    """A shared tensor: its names, several if it is tied, its shape, and its type as in `float32`."""
 
     names: tuple[str, ...]
     shape: tuple[int, ...]
@@ -77,12 +77,12 @@ class Layout(NamedTuple):
         return hashlib.sha256(repr((entries, self.counters)).encode()).hexdigest()[:16]
 
     def packed(self) -> bytes:
-        """Small enough to travel with the final model."""
+        """Compressed, to be sent with the final model."""
         return zlib.compress(msgspec.json.encode(self))
 
     @classmethod
     def unpacked(cls, data: bytes) -> Layout:
-        """The inverse of `packed`. Raises ValueError: the data is none of its results."""
+        """The inverse of `packed`. Raises ValueError: the data is invalid."""
         try:
             layout = msgspec.json.decode(zlib.decompressobj().decompress(data, MOST_LAYOUT_BYTES), type=cls)
         except (zlib.error, msgspec.DecodeError) as error:
@@ -111,7 +111,7 @@ def networks_of(model: object) -> dict[str, nn.Module]:
 
 
 def unwrapped(module: nn.Module) -> nn.Module:
-    """The network inside of DistributedDataParallel, `torch.compile` and their like."""
+    """The network inside DistributedDataParallel, `torch.compile` and similar wrappers."""
     while (inner := _inner_name(module)) is not None:
         module = getattr(module, inner)
     return module
@@ -119,7 +119,7 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 def _inner_name(module: nn.Module) -> str | None:
     for (home, name), inner in WRAPPERS.items():
-        # A wrapper whose module nobody has imported is not in use.
+        # A wrapper whose module was never imported is not in use.
         if isinstance(module, getattr(sys.modules.get(home), name, ())):
             return inner
     return None
@@ -169,7 +169,7 @@ class ScriptTensors:
     """The tensors of a script's networks, as they are when its loop begins.
 
     Args:
-        networks: as of `networks_of`; also an attribute.
+        networks: as from `networks_of`; also an attribute.
         keep_local: the patterns of the setting.
 
     Attributes:
@@ -217,7 +217,7 @@ class ScriptTensors:
         return tensors
 
     def check_frozen(self, tensors: Tensors) -> None:
-        """Refuse frozen parameters that have changed: the sites would part silently. Raises UsageError."""
+        """Refuse frozen parameters that have changed: the sites would silently diverge. Raises UsageError."""
         sums = zip(self.frozen, sums_of([tensors[name] for name in self.frozen]), self._frozen_sums, strict=True)
         changed = [name for name, now, before in sums if now != before]
         if changed:
@@ -243,7 +243,7 @@ def _is_statistic(buffer: torch.Tensor) -> bool:
 
 @torch.no_grad()
 def sums_of(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """The sum of each tensor's bits, as integers. It is computed where the tensor is, and shows nearly any change."""
+    """The sum of each tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
     widths = {1: torch.int8, 2: torch.int16}
     bits = (one.detach().reshape(-1).contiguous().view(widths.get(one.element_size(), torch.int32)) for one in tensors)
     sums = [one.sum(dtype=torch.int64) for one in bits]

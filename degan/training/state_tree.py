@@ -1,6 +1,6 @@
 """Nested dicts and lists of tensors and plain values as named tensors, for a safetensors file.
 
-The tensor `tree` holds the structure as JSON, in which every other tensor stands by its name.
+The tensor `tree` holds the structure as JSON, in which every other tensor appears by name.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def flatten(tree: Any) -> dict[str, torch.Tensor]:
 
 
 def unflatten(tensors: Mapping[str, torch.Tensor]) -> Any:
-    """The inverse of `flatten`. Raises KeyError, ValueError: the tensors are none of its results."""
+    """The inverse of `flatten`. Raises KeyError, ValueError: the tensors are invalid."""
 
     def built(value: Any) -> Any:
         match value:

@@ -5,8 +5,8 @@
 | the head of a pretrained classifier | `degan.models.discriminant` |
 | `degan.Standardise` layers | the count, the sum and the sum of squares of each input |
 
-A learner fits them to its own shard, which is all that a worker does that trains alone. With peers,
-`degan.runtime.sums` adds up the terms of all workers, and the total takes the place of the worker's own sums.
+A learner fits them to its own shard, which suffices for a worker that trains alone. With peers,
+`degan.runtime.sums` adds up the terms of all workers, and the total replaces the worker's own sums.
 A part that has values already, as with `init_from`, keeps them; one that `keep_local` names is in no term.
 """
 
@@ -48,12 +48,12 @@ FILE = "sums.safetensors"
 # The name of the standardisers' statistics in a final model.
 STANDARDISERS = "standardisers"
 BATCH_SIZE = 128
-# The time between two lines about the progress.
+# The time between two progress messages.
 LINE_S = 30.0
 
 
 class Summed(ABC):
-    """Such a part.
+    """A part of a network that is computed from sums.
 
     Attributes:
         what: names the sums for the user.
@@ -214,7 +214,7 @@ def _batches(shard: Shard, size: int) -> Iterator[Batch]:
 def of_network(
     settings: Experiment, network: nn.Module, local: Collection[str], run: Callable[[Batch], object]
 ) -> Summed | None:
-    """The summed part of a task's network, if it has one. Arguments as of `Standardisers`.
+    """The summed part of a task's network, if it has one. Arguments as in `Standardisers`.
 
     Raises:
         UsageError: it cannot be summed in this mode.
@@ -263,7 +263,7 @@ class Total(NamedTuple):
 
 
 def digest_of(term: np.ndarray) -> str:
-    """Of a term without its low bits, so that the last bits of another processor's sums are seldom a difference."""
+    """Of a term without its low bits, so that rounding on another CPU rarely changes it."""
     return hashlib.sha256((term.astype("<f8").view("<u8") >> 32).tobytes()).hexdigest()[:16]
 
 

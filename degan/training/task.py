@@ -26,13 +26,13 @@ from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.training.inner_backward import counted_once
 from degan.training.moving import moved
 
-# The names of a first parameter that tell the two forms apart.
+# The names of a first parameter that distinguish the two forms.
 MODELS = ("model", "net", "network", "module", "m")
 OUTPUTS = frozenset(
     {"output", "out", "logit", "input", "pred", "prediction", "y_pred", "y_hat", "yhat", "score", "prob"}
     | {"recon", "reconstruction", "x_hat"}
 )
-# The same of a second parameter.
+# Likewise for the second parameter.
 TARGETS = ("target", "label", "mask", "y", "t", "y_true", "true", "truth", "gt")
 TRAIN_LOSS = "train_loss"
 
@@ -44,7 +44,7 @@ class Task(NamedTuple):
     """What a `TaskLearner` trains.
 
     Attributes:
-        step: gives the loss of a batch, then the other figures of the step.
+        step: returns the loss of a batch, then the step's other metrics.
         figures: the names of these in stats.jsonl.
         backward: computes the gradient of such a loss.
     """
@@ -55,7 +55,7 @@ class Task(NamedTuple):
 
 
 class Custom(NamedTuple):
-    """The user's functions for a network, as they were given; None for one that is not."""
+    """The user's functions for a network, as they were given; None for a missing one."""
 
     loss: Callable[..., Any] | None
     metrics: Callable[..., Any] | None
@@ -199,7 +199,7 @@ def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Ca
 
 
 def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
-    """The two halves of a batch, for a function of outputs and targets. Raises UsageError: it has others."""
+    """Split a batch into inputs and targets. Raises UsageError: it is not such a pair."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         why = f"takes (outputs, targets), but a batch is no (inputs, targets); write {name}(model, batch)"
         raise user_code.refusal(name, given, why)
@@ -207,12 +207,12 @@ def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tupl
 
 
 def is_stateful(value: Any) -> bool:
-    """Whether this is a metric in the manner of torchmetrics, or a collection of such."""
+    """Whether this is a torchmetrics-style metric, or a collection of them."""
     return isinstance(value, nn.Module) and all(hasattr(value, name) for name in ("update", "compute", "reset"))
 
 
 def _updated(metric: Any, outputs: Any, targets: Any) -> dict[str, Any]:
-    """The objects by name after one update. Those for classes refuse the float targets of a binary cross entropy."""
+    """Update the metrics once; returns them by name. Classification metrics need float targets cast to integers."""
     try:
         user_code.call("metrics", metric.update, outputs, targets)
     except UsageError:
@@ -250,7 +250,7 @@ def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool
 
 
 def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
-    """A batch as a task gets it: of a raw dataset what was collated, else `(samples, labels)`."""
+    """A batch as a task gets it: for a raw dataset the collated batch, else `(samples, labels)`."""
     given = batch.samples if is_raw else batch
     if device.type == "cpu":
         return given

@@ -82,7 +82,7 @@ class TaskLearner(GradientLearner):
         return self._step(self._first.module, on_device(batch, not self.sample_shape, self.device))[0]
 
     def _check_optimiser(self) -> None:
-        """Refuse settings that an optimiser which makes or reads its own backward passes would get round."""
+        """Refuse settings that an optimiser which makes or reads its own backward passes would bypass."""
         custom = self.custom_optimiser
         if custom is not None and self.passes.is_scaled and (custom.needs_backward or custom.needs_closure):
             raise SettingsError(
@@ -145,7 +145,7 @@ class TaskLearner(GradientLearner):
 
     @device_memory.in_training
     def gradients(self, section: Section, batch: Batch | None) -> Step:
-        """The gradient of the task's loss, and its figures by name."""
+        """The gradient of the task's loss, and the step's metrics by name."""
         assert batch is not None, "a task has one section"
         self._batch = batch
         return self._answer(section, self._compute())
@@ -155,11 +155,11 @@ class TaskLearner(GradientLearner):
             self.custom_optimiser.taken += 1
 
     def _backward(self) -> list[torch.Tensor]:
-        """Compute the gradient on the newest batch again; returns the figures, the loss first."""
+        """Compute the gradient on the newest batch again; returns the metrics, the loss first."""
         return list(self._compute().values()) or [self._first.gradient.new_zeros(())]
 
     def _compute(self) -> Figures:
-        """Compute the gradient on the newest batch; returns the figures, none where the user's code skips it."""
+        """Compute the gradient on the newest batch; returns the metrics, or none if the user's code skips it."""
         assert self._batch is not None, "`gradients` comes first"
         flat, optimiser = self._first, self.custom_optimiser
         if optimiser is not None:
@@ -194,10 +194,10 @@ class TaskLearner(GradientLearner):
         return {name: figure.detach().float() for name, figure in zip(self.losses, figures, strict=True)}
 
     def _custom_backward(self, loss: torch.Tensor) -> None:
-        """Raises UsageError: the loss has none, or does not fit the backward passes that it has made itself."""
+        """Raises UsageError: the loss has no gradient, or conflicts with its own backward passes."""
         flat = self._first
         flat.take_gradient_back()
-        # Only the first pass looks, because the answer waits for the device.
+        # Only the first pass checks, because the check synchronises with the device.
         has_own_pass = not self._was_tried and any(one.any() for one in flat.gradients)
         self._was_tried = True
         if has_own_pass and self.passes.is_scaled:
@@ -220,7 +220,7 @@ class TaskLearner(GradientLearner):
 
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Any], Metrics]) -> Metrics:
-        """What an evaluator makes of the network in evaluation mode."""
+        """Call an evaluator on the network in evaluation mode."""
 
         def in_format(network: nn.Module) -> Metrics:
             with self.passes.channels_last.in_use():

@@ -1,4 +1,4 @@
-"""Copies between the host and an accelerator for which the training thread does not wait."""
+"""Copies between the host and an accelerator that do not block the training thread."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BLOCK_VALUES = 4096
 
 
 def has_streams(device: torch.device) -> bool:
-    """Whether a device copies beside its computations, from pinned memory. Apple's shares the memory of the host."""
+    """Whether a device overlaps copies with computation. Apple's shares memory with the host."""
     return device.type not in ("cpu", "mps")
 
 
@@ -52,12 +52,12 @@ def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
 
 
 def has_any(values: np.ndarray) -> bool:
-    """Whether any value is not zero; mostly the first block has one."""
+    """Whether any value is nonzero; usually the first block decides."""
     return any(values[start : start + BLOCK_VALUES].any() for start in range(0, values.size, BLOCK_VALUES))
 
 
 def to_host_later(values: torch.Tensor) -> Callable[[], np.ndarray]:
-    """Begin to copy a tensor that nobody changes any more; returns the function with which any thread awaits it."""
+    """Start copying a tensor that no longer changes; returns a function that awaits the copy in any thread."""
     if not has_streams(values.device):
         host = values.cpu().numpy()
         return lambda: host
@@ -65,7 +65,7 @@ def to_host_later(values: torch.Tensor) -> Callable[[], np.ndarray]:
     ready.record(torch.accelerator.current_stream(values.device))
 
     def fetch() -> np.ndarray:
-        # On the stream of the computations the copy would wait for the next step, and then delay the one after it.
+        # On the compute stream the copy would wait for the next step, and then delay the one after it.
         with torch.Stream(values.device) as stream:
             ready.wait(stream)
             return values.cpu().numpy()
