@@ -27,7 +27,7 @@ import config
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics.dinov2 import Dinov2
-from degan.metrics.dinov2_metrics import Likeness
+from degan.metrics.dinov2_metrics import Dinov2Metrics
 from degan.models import dcgan, projected
 from degan.runtime.alone import AloneRunner
 from degan.settings.schema.models import Dcgan
@@ -108,7 +108,7 @@ def main() -> None:
     )
     common = [f"data.root={root}", f"model.image_size={words.pixels}", "mode.name=local"]
     train, test = (load(config.load("photos", common).data, words.pixels, part) for part in ("train", "test"))
-    likeness = Likeness(Dinov2(torch.device("cpu")), train, test)
+    likeness = Dinov2Metrics(Dinov2(torch.device("cpu")), train, test)
 
     for seed in words.seeds:
         for recipe in words.recipes:

@@ -62,7 +62,8 @@ class Classifier(nn.Module):
 
     def __init__(self, sample_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
-        self.sample_shape, self.classes = tuple(sample_shape), classes
+        self.sample_shape = tuple(sample_shape)
+        self.classes = classes
         if len(sample_shape) == 3:
             channels, *sides = _reduced(sample_shape)
             layers: list[nn.Module] = []
@@ -155,7 +156,7 @@ def train_classifier(train: Source) -> Classifier:
     log.info("training the classifier for the metrics on %d samples (once)", len(train))
     random = np.random.default_rng(_SEED)
     epochs, per_epoch = _length(train)
-    take = _taker(train)
+    take = _reader_of(train)
     batches = [batch for _ in range(epochs) for batch in _batches(random.permutation(len(train))[:per_epoch])]
     with _own_torch_state():
         classifier = Classifier(train.sample_shape, len(train.classes)).train()
@@ -186,7 +187,7 @@ def samples_to_train(train: Source) -> int:
     return 0 if _path(train).exists() else epochs * per_epoch
 
 
-def _taker(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
+def _reader_of(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
     """`train.take`, for samples as the network sees them. A small set of large images is read once and cached."""
 
     def take(indices: np.ndarray) -> torch.Tensor:

@@ -41,7 +41,8 @@ def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) 
         return reason
     name, first = ranking(alone)
     if other is alone:
-        kind, counts = metrics.kind_of(name), alone.cases.counts
+        kind = metrics.kind_of(name)
+        counts = alone.cases.counts
         word = "" if name == ACCURACY else kind.word
         return Comparison(counts["cases"], first.value, first.value, 0.0, 0.0, word, kind.better, counts["patients"])
     return _of_statistics(name, first, ranking(other)[1], alone.cases.patients, tick)
@@ -79,7 +80,8 @@ def of_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray)
 def _of_statistics(
     name: str, first: Statistic, second: Statistic, patients: np.ndarray, tick: Callable[[], None]
 ) -> Comparison | str:
-    kind, cases = metrics.kind_of(name), len(patients)
+    kind = metrics.kind_of(name)
+    cases = len(patients)
     if isinstance(first, PerCase) and isinstance(second, PerCase):
         if name == ACCURACY:
             return of_accuracies(first.values[None], second.values[None], patients)
@@ -113,7 +115,8 @@ def _joined(statistics: Sequence[Statistic], sizes: Sequence[int]) -> Statistic:
     """One statistic of the cases of several sites, concatenated."""
     if len(per_case := [one.values for one in statistics if isinstance(one, PerCase)]) == len(statistics):
         return PerCase(np.concatenate(per_case))
-    wholes, starts = [_whole(one) for one in statistics], np.cumsum([0, *sizes])
+    wholes = [_whole(one) for one in statistics]
+    starts = np.cumsum([0, *sizes])
 
     def on(places: np.ndarray) -> float:
         site = np.searchsorted(starts, places, side="right") - 1

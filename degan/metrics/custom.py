@@ -37,7 +37,7 @@ LONGEST_NAME = 64
 _LARGE_CASE_BYTES = 2**20
 
 
-class _Known(NamedTuple):
+class _MetricSchema(NamedTuple):
     """The keys that the metrics have returned, and the directions that torchmetrics objects declare."""
 
     keys: list[str]
@@ -53,7 +53,7 @@ class CustomMetrics:
 
     def __init__(self, settings: Experiment, train: Callable[[], Source]) -> None:
         self._settings, self._train = settings, train
-        self._known = _Known([], {})
+        self._known = _MetricSchema([], {})
         self._keys = self._known.keys
         self._skips_metrics = self._skips_loss = False
 
@@ -70,7 +70,8 @@ class CustomMetrics:
         Raises:
             UsageError: a function fails, or returns an invalid result.
         """
-        custom, found = task.custom_of(network), {}
+        custom = task.custom_of(network)
+        found = {}
         has_classes = task.has_classes(self._settings, cases.source.sample_shape)
 
         def measured(name: str, given: Any) -> dict[str, Statistic]:
@@ -151,7 +152,7 @@ class _Function:
     """
 
     def __init__(
-        self, settings: Experiment, name: str, given: Any, network: nn.Module, source: Source, known: _Known
+        self, settings: Experiment, name: str, given: Any, network: nn.Module, source: Source, known: _MetricSchema
     ) -> None:
         self._name, self._given, self._network, self._source = name, given, network, source
         self._known, self._keys = known, known.keys

@@ -42,7 +42,7 @@ PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
 
-class Likeness:
+class Dinov2Metrics:
     """The real images of one dataset; their features are computed once, and kept in the cache folder.
 
     Attributes:
@@ -89,9 +89,11 @@ class Likeness:
         originals = self._train.take(self._chosen[[place for _, place, _ in nearest]])
         self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]), originals])
 
-        features, limit = torch.cat(pieces), COPY * self._usual.median()
+        features = torch.cat(pieces)
+        limit = COPY * self._usual.median()
         copies = (torch.cdist(features, self._training).min(dim=1).values <= limit).double().mean()
-        count, reals = len(features), torch.cat([self._held_out, self._training])
+        count = len(features)
+        reals = torch.cat([self._held_out, self._training])
         self.to_valid = None if self._valid is None else _distance(features, self._valid)
         border = min(count, len(reals) // 2)
         return {

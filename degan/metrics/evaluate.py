@@ -25,8 +25,8 @@ from degan.data.sources import load
 from degan.errors import DataError, WeightsError
 from degan.metrics import classifier, frechet, measures
 from degan.metrics.dinov2 import Dinov2
-from degan.metrics.dinov2_metrics import Likeness
-from degan.metrics.measures import Evidence, Features
+from degan.metrics.dinov2_metrics import Dinov2Metrics
+from degan.metrics.measures import Features, FeatureSets
 from degan.metrics.metric import Metric
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.settings.schema.experiment import Experiment
@@ -49,7 +49,7 @@ _FLOOR_SEED = 1009
 Sampler = Callable[[int], torch.Tensor]
 
 
-class Standard(NamedTuple):
+class RealFeatures(NamedTuple):
     """One network's features of the whole test set, and of as many training samples as there are generated ones.
 
     `valid` has those of the validation part, if there is one.
@@ -90,7 +90,7 @@ class Evaluator:
         self._settings = settings
         self._device = torch.device(device)
         self._dinov2 = Dinov2(self._device) if "fd_dinov2" in settings.run.metrics else None
-        self._likeness: Likeness | None = None
+        self._dinov2_metrics: Dinov2Metrics | None = None
         self.count = settings.run.evaluate_samples or (DINOV2_SAMPLES if self._dinov2 else SAMPLES)
         self._inception = None
         if inception is not None:
@@ -141,8 +141,8 @@ class Evaluator:
             DataError: the dataset cannot be read, or has fewer than 2 test samples (at the first call).
             CacheError: the classifier's cache cannot be used (at the first call).
         """
-        standards = self._standards
-        generated, seen_s = self._look_at_generated(sample, self.count, self._networks)
+        real_features = self._real_features
+        generated, seen_s = self._features_of_samples(sample, self.count, self._networks)
         metrics = []
         for network in self._networks:
             for kind in table.asked(network, self._settings.run.metrics):
@@ -152,8 +152,8 @@ class Evaluator:
                     metrics.append(self._floor(name + table.FLOOR, kind, network))
         metrics.append(Metric(table.CLASSES, float(self.classes), 0.0))
         metrics += self._by_dinov2(sample)
-        for network, standard in standards.items():
-            tests, features = standard.reference.values.shape
+        for network, reals in real_features.items():
+            tests, features = reals.reference.values.shape
             if tests < PER_FEATURE * features:
                 metrics.append(Metric(table.TEST_SAMPLES + network, float(tests), 0.0))
         return metrics
@@ -168,35 +168,36 @@ class Evaluator:
 
     def _measure(self, name: str, kind: Kind, network: Network, samples: Features | None, seen_s: float) -> Metric:
         """One metric; `seen_s` is the time that the features took. NaN without features."""
-        began, standard = time.perf_counter(), self._standards[network]
-        function: Callable[[Evidence], float] = getattr(measures, kind.family)
+        began = time.perf_counter()
+        reals = self._real_features[network]
+        function: Callable[[FeatureSets], float] = getattr(measures, kind.family)
 
         def against(reference: Features) -> float:
-            return math.nan if samples is None else float(function(Evidence(samples, reference, self.classes)))
+            return math.nan if samples is None else float(function(FeatureSets(samples, reference, self.classes)))
 
-        value = against(standard.reference)
-        valid = against(standard.valid) if kind.is_principal and standard.valid is not None else None
+        value = against(reals.reference)
+        valid = against(reals.valid) if kind.is_principal and reals.valid is not None else None
         sha256 = self._inception.sha256 if self._inception is not None and network == "inception" else None
         return Metric(name, value, seen_s + time.perf_counter() - began, sha256, valid=valid)
 
     def _floor(self, name: str, kind: Kind, network: Network) -> Metric:
         if name not in self._floors:
-            self._floors[name] = self._measure(name, kind, network, self._standards[network].real, 0.0)
+            self._floors[name] = self._measure(name, kind, network, self._real_features[network].real, 0.0)
         return self._floors[name]
 
     @property
     def nearest(self) -> torch.Tensor | None:
-        """As `Likeness.pairs`, of the newest evaluation; None without fd_dinov2."""
-        return self._likeness.pairs if self._likeness else None
+        """As `Dinov2Metrics.pairs`, of the newest evaluation; None without fd_dinov2."""
+        return self._dinov2_metrics.pairs if self._dinov2_metrics else None
 
     @torch.no_grad()
     def _by_dinov2(self, sample: Sampler) -> list[Metric]:
-        if self._likeness is None:
+        if self._dinov2_metrics is None:
             return []
         began = time.perf_counter()
-        values = self._likeness.measure(map(sample, self._batch_sizes(self.count)))
+        values = self._dinov2_metrics.measure(map(sample, self._batch_sizes(self.count)))
         distance, *others = (Metric(name, value, time.perf_counter() - began) for name, value in values.items())
-        return [replace(distance, valid=self._likeness.to_valid), *others]
+        return [replace(distance, valid=self._dinov2_metrics.to_valid), *others]
 
     def _batch_sizes(self, total: int) -> list[int]:
         """The batch sizes in which `total` samples are requested."""
@@ -214,19 +215,19 @@ class Evaluator:
         Args:
             sample: as in `evaluate`; called for `count` samples in all.
         """
-        generated, _ = self._look_at_generated(sample, count, self._networks[-1:])
+        generated, _ = self._features_of_samples(sample, count, self._networks[-1:])
         return generated[self._networks[-1]].gaussian if generated else None
 
     @property
     def reference(self) -> frechet.Gaussian:
         """The Gaussian by which a mixture is chosen: of the validation part's features, or else of the test part's."""
-        standard = self._standards[self._networks[-1]]
-        return (standard.valid or standard.reference).gaussian
+        reals = self._real_features[self._networks[-1]]
+        return (reals.valid or reals.reference).gaussian
 
     # --- features -------------------------------------------------------------------------------
 
     @cached_property
-    def _standards(self) -> dict[Network, Standard]:
+    def _real_features(self) -> dict[Network, RealFeatures]:
         """The features of the test set and of the training samples, from each network."""
         data, test = self._settings.data, self._test
         if self._inception is not None and not test.is_image:
@@ -239,33 +240,33 @@ class Evaluator:
         del self._test
         self._classifier = classifier.obtain(train).to(self._device)
         if self._dinov2 is not None:
-            self._likeness = Likeness(self._dinov2, train, test, self._valid)
+            self._dinov2_metrics = Dinov2Metrics(self._dinov2, train, test, self._valid)
         chosen = np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]
         valid = self._valid
         return {
-            network: Standard(
-                self._look_at(network, test, np.arange(len(test))),
-                self._look_at(network, train, chosen),
-                None if valid is None else self._look_at(network, valid, np.arange(len(valid))),
+            network: RealFeatures(
+                self._features_of_reals(network, test, np.arange(len(test))),
+                self._features_of_reals(network, train, chosen),
+                None if valid is None else self._features_of_reals(network, valid, np.arange(len(valid))),
             )
             for network in self._networks
         }
 
     @torch.no_grad()
-    def _look_at(self, network: Network, source: Source, indices: np.ndarray) -> Features:
+    def _features_of_reals(self, network: Network, source: Source, indices: np.ndarray) -> Features:
         log.info("computing the features of %d real samples with the %s (once)", len(indices), network)
         size = at_once(_BATCH_SIZE, source.sample_shape)
         starts = range(0, len(indices), size)
         return _join([self._features(network, source.take(indices[start : start + size])) for start in starts])
 
     @torch.no_grad()
-    def _look_at_generated(
+    def _features_of_samples(
         self, sample: Sampler, total: int, networks: Sequence[Network]
     ) -> tuple[dict[Network, Features], dict[Network, float]]:
         """Features by network, none where a sample is not finite; and seconds by network, sampling included."""
         pieces: dict[Network, list[Features]] = {network: [] for network in networks}
         seconds = dict.fromkeys(networks, 0.0)
-        _ = self._standards  # This also loads the classifier.
+        _ = self._real_features  # This also loads the classifier.
         for count in self._batch_sizes(total):
             began = time.perf_counter()
             samples = sample(count)

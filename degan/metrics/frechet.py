@@ -81,7 +81,8 @@ def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.
     The weights are float64 (parts,) with a sum of 1.
     """
     factor = reference.factor
-    means, traces = np.stack([part.mean for part in parts]), np.array([np.trace(part.covariance) for part in parts])
+    means = np.stack([part.mean for part in parts])
+    traces = np.array([np.trace(part.covariance) for part in parts])
     seen = np.stack([factor.T @ part.covariance @ factor for part in parts])
     own = np.trace(reference.covariance)
 

@@ -50,7 +50,8 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     sums, sizes = np.bincount(patient, values), np.bincount(patient)
     if len(sizes) < LEAST_PATIENTS or not np.isfinite(values).all():
         return None
-    mean, count = float(values.mean()), len(sizes)
+    mean = float(values.mean())
+    count = len(sizes)
     variance = float(np.square(sums - sizes * mean).sum()) / len(values) ** 2 * count / (count - 1)
     quantile = float(stdtrit(count - 1, _UPPER))
 
@@ -65,7 +66,9 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
 
 def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
     _, patient = np.unique(patients, return_inverse=True)
-    count, everybody, random = int(patient.max()) + 1, np.arange(len(patient)), np.random.default_rng(_SEED)
+    count = int(patient.max()) + 1
+    everybody = np.arange(len(patient))
+    random = np.random.default_rng(_SEED)
     if count < LEAST_PATIENTS or not math.isfinite(statistic.value):
         return None
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))

@@ -68,7 +68,8 @@ def _reach(samples: np.ndarray, k: int) -> np.ndarray:
 
 def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
     """The squared distances to all samples of the other set, in blocks of rows."""
-    wide, squares = other.astype(np.float64), (other.astype(np.float64) ** 2).sum(axis=1)
+    wide = other.astype(np.float64)
+    squares = (other.astype(np.float64) ** 2).sum(axis=1)
     for start in range(0, len(one), ROWS):
         rows = one[start : start + ROWS].astype(np.float64)
         together = (rows**2).sum(axis=1)[:, None] + squares
@@ -79,7 +80,8 @@ def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
 
 def _kernel_sum(one: np.ndarray, other: np.ndarray, is_same: bool) -> float:
     """The sum of the kernel over all pairs; within one set, without the diagonal."""
-    wide, total = other.astype(np.float64), 0.0
+    wide = other.astype(np.float64)
+    total = 0.0
     for start in range(0, len(one), ROWS):
         total += float(((one[start : start + ROWS].astype(np.float64) @ wide.T / one.shape[1] + 1) ** 3).sum())
     return total - float((((wide**2).sum(axis=1) / one.shape[1] + 1) ** 3).sum()) if is_same else total

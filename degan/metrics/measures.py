@@ -1,8 +1,8 @@
 """One function for each metric, with the name of its row in `degan.storage.runs.metrics.KINDS`.
 
-The function of a generator's metric gets `Evidence`, and that of a classifier's metric gets `Answers`. A floor is the
-same function, with real training samples in the place of generated ones. All labels in `Evidence` are those that the
-metrics' classifier gives, so an error of that classifier is on both sides.
+A generator's metric takes `FeatureSets`, and a classifier's metric takes `Answers`. A floor is the same function on
+real training samples instead of generated ones. All labels in `FeatureSets` are those that the metrics' classifier
+gives, so an error of that classifier is on both sides.
 
 The metrics on DINOv2's features share one search for nearest images, and are in `degan.metrics.dinov2_metrics`.
 """
@@ -36,7 +36,7 @@ class Features:
 
 
 @dataclass(frozen=True)
-class Evidence:
+class FeatureSets:
     """One network's features of generated samples and of the whole test set; and the dataset's number of classes."""
 
     generated: Features
@@ -83,48 +83,48 @@ class Answers:
 # --- of a generator -----------------------------------------------------------------------------------
 
 
-def fid(evidence: Evidence) -> float:
+def fid(sets: FeatureSets) -> float:
     """The Frechet distance from the test set."""
-    return frechet.distance(evidence.generated.gaussian, evidence.reference.gaussian)
+    return frechet.distance(sets.generated.gaussian, sets.reference.gaussian)
 
 
-def coverage(evidence: Evidence) -> float:
+def coverage(sets: FeatureSets) -> float:
     """The number of covered classes. A class that the classifier finds nowhere in the test set is never covered."""
-    there, made = evidence.counts(evidence.reference), evidence.counts(evidence.generated)
+    there, made = sets.counts(sets.reference), sets.counts(sets.generated)
     # Counts are cross-multiplied, because a quotient is rounded: a share of exactly a tenth would not count.
     least = COVERED * (there * made.sum())
     return float(np.sum((there > 0) & (made * there.sum() >= least)))
 
 
-def tv(evidence: Evidence) -> float:
+def tv(sets: FeatureSets) -> float:
     """The total variation between the shares of the classes, 0 to 1."""
-    there, made = evidence.counts(evidence.reference), evidence.counts(evidence.generated)
+    there, made = sets.counts(sets.reference), sets.counts(sets.generated)
     return float(np.abs(made / made.sum() - there / there.sum()).sum() / 2)
 
 
-def kid(evidence: Evidence) -> float:
+def kid(sets: FeatureSets) -> float:
     """The kernel distance; this and the next four are explained in `degan.metrics.kid_precision_recall`."""
-    return kid_precision_recall.kid(evidence.generated.values, evidence.some_reference)
+    return kid_precision_recall.kid(sets.generated.values, sets.some_reference)
 
 
-def precision(evidence: Evidence) -> float:
+def precision(sets: FeatureSets) -> float:
     """The share of the generated samples that are among the real ones."""
-    return kid_precision_recall.precision(evidence.generated.values, evidence.some_reference)
+    return kid_precision_recall.precision(sets.generated.values, sets.some_reference)
 
 
-def recall(evidence: Evidence) -> float:
+def recall(sets: FeatureSets) -> float:
     """The share of the real samples that are among the generated ones."""
-    return kid_precision_recall.precision(evidence.some_reference, evidence.generated.values)
+    return kid_precision_recall.precision(sets.some_reference, sets.generated.values)
 
 
-def density(evidence: Evidence) -> float:
+def density(sets: FeatureSets) -> float:
     """In how many real neighbourhoods a generated sample is, over their expected number."""
-    return kid_precision_recall.density(evidence.generated.values, evidence.some_reference)
+    return kid_precision_recall.density(sets.generated.values, sets.some_reference)
 
 
-def cover(evidence: Evidence) -> float:
+def cover(sets: FeatureSets) -> float:
     """The share of the real samples that have a generated one in their neighbourhood."""
-    return kid_precision_recall.cover(evidence.generated.values, evidence.some_reference)
+    return kid_precision_recall.cover(sets.generated.values, sets.some_reference)
 
 
 # --- of a classifier ----------------------------------------------------------------------------------
@@ -156,8 +156,10 @@ def auroc(answers: Answers) -> float:
 
     areas = []
     for label in tested:
-        scores, is_positive = answers.scores[:, label], answers.labels == label
-        positives, negatives = scores[is_positive], np.sort(scores[~is_positive])
+        scores = answers.scores[:, label]
+        is_positive = answers.labels == label
+        positives = scores[is_positive]
+        negatives = np.sort(scores[~is_positive])
         # The share of the pairs that are in the right order; a tie counts half.
         below = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")
         areas.append(below.mean() / 2 / len(negatives))

@@ -51,7 +51,8 @@ def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | Non
     seeds, count = differences.shape
     _, patient = np.unique(np.arange(count) if patients is None else patients, return_inverse=True)
     sums, sizes = np.bincount(patient, differences.mean(axis=0)), np.bincount(patient)
-    observations, size = len(sizes), sizes.mean()
+    observations = len(sizes)
+    size = sizes.mean()
 
     usual = _usual(differences[differences != 0], alone)
     sums, sizes = np.append(sums, [usual * size, -usual * size]), np.append(sizes, [size, size])
@@ -78,9 +79,11 @@ def of_wholes(
         patients: integers `(n,)`.
         tick: called before each resample; may raise to cancel.
     """
-    random, difference = np.random.default_rng(_SEED), together.value - alone.value
+    random = np.random.default_rng(_SEED)
+    difference = together.value - alone.value
     _, patient = np.unique(patients, return_inverse=True)
-    count, everybody = int(patient.max()) + 1, np.arange(len(patient))
+    count = int(patient.max()) + 1
+    everybody = np.arange(len(patient))
 
     def difference_on(places: np.ndarray) -> float:
         tick()
@@ -90,7 +93,8 @@ def of_wholes(
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
     resampled = np.array([difference_on(np.repeat(everybody, times[patient])) for times in weights])
     undefined, resampled = np.isnan(resampled).mean(), resampled[~np.isnan(resampled)]
-    variance, freedom = (resampled.var() if len(resampled) else 0.0) * count / max(1, count - 1), max(1.0, count - 1)
+    variance = (resampled.var() if len(resampled) else 0.0) * count / max(1, count - 1)
+    freedom = max(1.0, count - 1)
 
     if not (alone.is_random or together.is_random):
         group = (random.permutation(count) % _MOST_GROUPS)[patient]

@@ -39,7 +39,7 @@ class UnequalError(Exception):
     """Cases cannot be one batch: they differ in shape, or a tensor has no row for each case."""
 
 
-class Tree(NamedTuple):
+class RowTree(NamedTuple):
     """Nested tensors, of which those marked by `has_rows` have one row for each case."""
 
     leaves: list[Any]
@@ -47,7 +47,7 @@ class Tree(NamedTuple):
     has_rows: list[bool]
 
     @classmethod
-    def of(cls, value: Any, count: int) -> Tree:
+    def of(cls, value: Any, count: int) -> RowTree:
         """A copy on the CPU, since user code may change a tensor in place."""
         leaves, structure = tree_flatten(value)
         leaves = [one.detach().to(_CPU, copy=True) if isinstance(one, torch.Tensor) else one for one in leaves]
@@ -65,7 +65,7 @@ class Tree(NamedTuple):
         return tree_unflatten([one[rows].to(device) if has else one for one, has in pairs], self.structure)
 
     @classmethod
-    def joined(cls, trees: Sequence[Tree]) -> Tree:
+    def joined(cls, trees: Sequence[RowTree]) -> RowTree:
         """Raises UnequalError."""
         first = trees[0]
         if any((one.structure, one.has_rows) != (first.structure, first.has_rows) for one in trees):
@@ -80,12 +80,12 @@ class Tree(NamedTuple):
         return cls(leaves, first.structure, first.has_rows)
 
 
-class Call(NamedTuple):
+class ModuleCall(NamedTuple):
     """One call of a module."""
 
     module: nn.Module
-    inputs: Tree
-    outputs: Tree
+    inputs: RowTree
+    outputs: RowTree
 
 
 @dataclass
@@ -93,7 +93,7 @@ class OutputsPass:
     """The rows of `(outputs, targets)`, for a function of these two."""
 
     function: Callable[[Any, Any], Any]
-    rows: Tree
+    rows: RowTree
     count: int
 
     @classmethod
@@ -101,7 +101,7 @@ class OutputsPass:
         """Raises UnequalError: the outputs or the targets are not tensors with one row for each case."""
         if count == 1 and isinstance(outputs, torch.Tensor) and not outputs.dim():
             outputs = outputs[None]  # A model that ends with `squeeze()`.
-        rows = Tree.of((outputs, targets), count)
+        rows = RowTree.of((outputs, targets), count)
         if not rows.is_rows:
             raise UnequalError
         return cls(function, rows, count)
@@ -118,7 +118,9 @@ class OutputsPass:
         """The cases of all these passes. Raises UnequalError."""
         if not all(isinstance(one, OutputsPass) for one in passes):
             raise UnequalError
-        return OutputsPass(self.function, Tree.joined([one.rows for one in passes]), sum(one.count for one in passes))
+        return OutputsPass(
+            self.function, RowTree.joined([one.rows for one in passes]), sum(one.count for one in passes)
+        )
 
 
 @dataclass
@@ -135,7 +137,7 @@ class BatchPass:
     network: nn.Module
     collate: Callable[[list[Any]], Any]
     items: list[Any]
-    calls: list[Call]
+    calls: list[ModuleCall]
     result: tuple[Any] | UsageError | None = None
 
     @classmethod
@@ -190,25 +192,28 @@ class BatchPass:
             with contextlib.suppress(UnequalError):
                 if len({call.module for call in alike}) == 1:
                     inputs, outputs = (
-                        Tree.joined([one.inputs for one in alike]),
-                        Tree.joined([one.outputs for one in alike]),
+                        RowTree.joined([one.inputs for one in alike]),
+                        RowTree.joined([one.outputs for one in alike]),
                     )
-                    calls.append(Call(alike[0].module, inputs, outputs))
+                    calls.append(ModuleCall(alike[0].module, inputs, outputs))
         return BatchPass(self.function, self.network, self.collate, items, calls)
 
     def _record(self, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
         if len(self.calls) == _MOST_CALLS:
             return forward()
-        kept, attributes = Tree.of(inputs, self.count), _attributes(module)
+        kept = RowTree.of(inputs, self.count)
+        attributes = _attributes(module)
         outputs = forward()
-        call = Call(module, kept, Tree.of(outputs, self.count))
+        call = ModuleCall(module, kept, RowTree.of(outputs, self.count))
         is_pure = _is_unchanged(module, attributes) and not _has_inner_hooks(module)
         if is_pure and any(call.inputs.has_rows) and call.outputs.is_rows:
             self.calls.append(call)
         return outputs
 
 
-def _replay(calls: list[Call], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
+def _replay(
+    calls: list[ModuleCall], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]
+) -> Any:
     """The outputs of the first of the calls that had these inputs, which is then consumed; else those of the model."""
     leaves, structure = tree_flatten(inputs)
     for number, call in enumerate(calls):
@@ -256,7 +261,10 @@ class _Interceptor:
     """Replaces a module's `forward`; `outermost` has the interceptor whose call is running."""
 
     def __init__(self, module: nn.Module, handle: Handler, outermost: list[_Interceptor]):
-        self._module, self._forward, self._handle, self._outermost = module, module.forward, handle, outermost
+        self._module = module
+        self._forward = module.forward
+        self._handle = handle
+        self._outermost = outermost
         self.__wrapped__ = module.forward
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
@@ -283,7 +291,8 @@ def _intercepted(network: nn.Module, handle: Handler) -> Iterator[None]:
     is_compiled = hasattr(network, "_orig_mod") or isinstance(network, torch.jit.ScriptModule)
     children = [] if is_compiled else [one for one in network.children() if next(one.parameters(), None) is not None]
     modules = [one for one in (network, *children) if not isinstance(one, torch.jit.ScriptModule)]
-    before, outermost = {module: vars(module).get("forward") for module in modules}, list[_Interceptor]()
+    before = {module: vars(module).get("forward") for module in modules}
+    outermost = list[_Interceptor]()
     for module in modules:
         vars(module)["forward"] = _Interceptor(module, handle, outermost)
     try:

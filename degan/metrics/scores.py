@@ -273,7 +273,8 @@ def _built_in(name: str, outputs: Any, targets: Any) -> Any:
 def _warn_of_odd(name: str, logits: torch.Tensor) -> None:
     if logits.isnan().any():
         user_code.warn("degan.score: some outputs are NaN; these cases count as wrong, with an infinite loss")
-    is_binary, is_bounded = logits.shape[1] == 1, bool(((logits >= 0) & (logits <= 1)).all())
+    is_binary = logits.shape[1] == 1
+    is_bounded = bool(((logits >= 0) & (logits <= 1)).all())
     is_affected = name == "loss" or is_binary and name == "accuracy"
     if is_affected and is_bounded and (is_binary or bool(((logits.sum(dim=1) - 1).abs() < 1e-3).all())):
         user_code.warn(f"degan.score: {name} takes logits, and the outputs may be probabilities; if so, it is wrong")
@@ -345,7 +346,7 @@ def _named(
 # --- from one process to another ----------------------------------------------------------------------
 
 
-class _Stored(msgspec.Struct):
+class _StoredScores(msgspec.Struct):
     """The statistic that ranks: its value for each case, or else for each resample of an interval, by `_key`."""
 
     name: str
@@ -363,7 +364,7 @@ def write(path: Path, scores: Scores) -> None:
         OSError: the file cannot be written.
     """
     name, first = next(iter(scores.statistics.items()))
-    stored = _Stored(name, scores.patients.tolist(), scores.identity, first.value)
+    stored = _StoredScores(name, scores.patients.tolist(), scores.identity, first.value)
     if isinstance(first, PerCase):
         stored.of_cases = first.values.tolist()
     elif math.isfinite(first.value):
@@ -375,7 +376,7 @@ def write(path: Path, scores: Scores) -> None:
 
 def read(path: Path) -> Scores:
     """The inverse of `write`. Raises OSError, msgspec.DecodeError."""
-    stored = msgspec.msgpack.decode(path.read_bytes(), type=_Stored)
+    stored = msgspec.msgpack.decode(path.read_bytes(), type=_StoredScores)
     first: PerCase | WholeSet = WholeSet(stored.value, lambda places: stored.of_resamples[_key(places)])
     if stored.of_cases is not None:
         first = PerCase(np.array(stored.of_cases))

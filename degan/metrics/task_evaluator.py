@@ -67,7 +67,8 @@ class TaskEvaluator:
     @cached_property
     def _parts(self) -> tuple[Source, Source | None]:
         with self.isolated():
-            whole, size = dataset(self._settings.data), self._settings.image_size
+            whole = dataset(self._settings.data)
+            size = self._settings.image_size
             test = whole.read("train" if self._settings.data.is_external else "test")
             test.check_unchanged(self._digest)
             return test.resized(size), None if whole.valid is None else whole.valid.resized(size)
@@ -125,7 +126,9 @@ class TaskEvaluator:
         is_built_in = settings.run.evaluate_batch_size is None and not isinstance(settings.classifier, AnyOwn)
         batches = cases.batches(at_once(_BATCH_SIZE, shape) if is_built_in and len(shape) != 2 else size)
 
-        answers, built_in, custom = None, dict[str, Statistic](), dict[str, Statistic]()
+        answers = None
+        built_in = dict[str, Statistic]()
+        custom = dict[str, Statistic]()
         with self.isolated(model), torch.no_grad():
             if isinstance(settings.classifier, MatrixFactorisation):
                 built_in = _of_ratings(model, cases)
@@ -196,7 +199,8 @@ def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
 
 def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
     """A classifier's predictions for the cases. Raises ValueError: logits of another shape."""
-    pieces, classes = [], len(cases.source.classes)
+    pieces = []
+    classes = len(cases.source.classes)
     for numbers in batches:
         pieces.append(_outputs(model, cases.source.take(numbers)))
         if tuple(pieces[-1].shape) != (len(numbers), classes):

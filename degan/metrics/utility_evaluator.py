@@ -122,7 +122,8 @@ class UtilityEvaluator:
         return utility.train(data.samples, data.labels, len(self.test.classes), seed, self._device)
 
     def _accuracies(self, name: str, network: nn.Module | None) -> list[Metric]:
-        test, classes = self.test, len(self.test.classes)
+        test = self.test
+        classes = len(self.test.classes)
         is_right = np.full(len(test), math.nan) if network is None else self.is_right(network, test)
         counts = Cases(test, np.arange(len(test))).counts
         of_classes = {"classes": list(test.classes), "counts": np.bincount(test.labels, minlength=classes).tolist()}

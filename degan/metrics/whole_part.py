@@ -73,7 +73,7 @@ def measure(function: Function, cases: Cases, batch_size: int, for_interval: boo
 
 
 @dataclass
-class _Stream:
+class _BatchResults:
     """The results collected batch by batch.
 
     Attributes:
@@ -155,7 +155,9 @@ class _Measurement:
             UnequalError, MemoryError: the cases do not fit.
             UsageError: the function fails.
         """
-        passes, size_bytes, count = [], 0, 0
+        passes = []
+        size_bytes = 0
+        count = 0
         for one in self._passes():
             if is_shortcut and isinstance(one, BatchPass) and len(self._cases) <= _FEW_CASES:
                 return None
@@ -172,7 +174,7 @@ class _Measurement:
             for key, one in values.items()
         }
 
-    def _whole_or_why(self, stream: _Stream) -> tuple[dict[str, Statistic] | None, str]:
+    def _whole_or_why(self, stream: _BatchResults) -> tuple[dict[str, Statistic] | None, str]:
         """The values of one call on all cases, or why there are none. Raises UsageError: a batch fails too."""
         try:
             return self._at_once(_SHARE_OF_MEMORY * (memory.free_bytes() or _USUAL_MEMORY_BYTES)), ""
@@ -189,13 +191,13 @@ class _Measurement:
 
     # --- batch by batch -------------------------------------------------------------------------
 
-    def _stream(self) -> _Stream:
-        stream = _Stream()
+    def _stream(self) -> _BatchResults:
+        stream = _BatchResults()
         for one in self._passes():
             try:
                 result = one()
             except UsageError as error:
-                return _Stream(error=error)
+                return _BatchResults(error=error)
             values = self._function.values(result, one.count)
             if not stream.sizes:
                 stream.values = {key: [] for key in values}
@@ -230,7 +232,7 @@ class _Measurement:
                 found[key] = of_cases
         return found
 
-    def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _Stream) -> bool:
+    def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _BatchResults) -> bool:
         """Whether a key is the mean over two cases of any batches: the lowest and the highest, and some at random."""
         if len(values) < 2 or self._is_random and (self._function.is_loss or key in stream.are_explicit):
             return True

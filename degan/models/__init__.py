@@ -73,7 +73,8 @@ def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
     """The settings for images of this size. Raises SettingsError: the model does not support it."""
     sizes = get_args(get_type_hints(type(settings))["image_size"])
     if sizes and (height != width or height not in sizes):
-        name, known = settings.__struct_config__.tag, " or ".join(f"{side} x {side}" for side in sizes)
+        name = settings.__struct_config__.tag
+        known = " or ".join(f"{side} x {side}" for side in sizes)
         raise SettingsError(
             f"model.name: {name} makes images of {known}, and the samples are {height} x {width}; "
             "resize these, or use mlp or your own networks, which take any size"
@@ -99,8 +100,8 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
     if isinstance(generator, projected.Generator) and isinstance(discriminator, projected.Discriminator):
         # Its heads have the spectral norm in any case.
         if settings.conditional:
-            generator.tell_classes(classes)
-            discriminator.tell_classes(classes)
+            generator.make_conditional(classes)
+            discriminator.make_conditional(classes)
             _add_class_parts(settings, generator, sample_shape, classes)
         return generator, discriminator
     # A custom network may be on a device; the layers added here are moved there too.

@@ -24,7 +24,7 @@ WIDTHS = 64, 128, 256, 512
 FEATURES = sum(WIDTHS)
 
 
-class Block(nn.Module):
+class FoldedBlock(nn.Module):
     """Maps (batch, before, n, n) to (batch, after, n, n), or to half the side where `after` is another width."""
 
     def __init__(self, before: int, after: int):
@@ -46,7 +46,7 @@ class Backbone(nn.Module):
         self.conv1 = nn.Conv2d(3, WIDTHS[0], 7, 2, 3)
         widths = zip((WIDTHS[0], *WIDTHS), WIDTHS, strict=False)
         self.stages = nn.ModuleList(
-            nn.Sequential(Block(before, after), Block(after, after)) for before, after in widths
+            nn.Sequential(FoldedBlock(before, after), FoldedBlock(after, after)) for before, after in widths
         )
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
@@ -106,7 +106,9 @@ class PretrainedNetwork(nn.Module):
         self.head = nn.Linear(FEATURES, classes)
         nn.init.zeros_(self.head.weight)
         nn.init.zeros_(self.head.bias)
-        self.digest, self.is_frozen, self.uses_cache = "", not fine_tune, False
+        self.digest = ""
+        self.is_frozen = not fine_tune
+        self.uses_cache = False
         self._cache = FeatureCache()
 
     def read(self, name: str) -> PretrainedNetwork:

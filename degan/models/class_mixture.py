@@ -28,7 +28,9 @@ class ClassMixture(nn.Module):
 
     def __init__(self, members: Sequence[nn.Module], weights: Sequence[float], latent: int, classes: int) -> None:
         super().__init__()
-        self.latent, self.classes, self.members = latent, classes, nn.ModuleList(members)
+        self.latent = latent
+        self.classes = classes
+        self.members = nn.ModuleList(members)
         # (classes, members): the share of all training samples that are of this class and at this member's site.
         shares = torch.stack([class_shares(member, classes or 1) for member in members], dim=1)
         self.register_buffer("shares", shares * torch.tensor(weights, dtype=torch.float32))

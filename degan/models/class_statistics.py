@@ -133,7 +133,8 @@ def _calibrate_norms(network: nn.Module, norms: list[_BatchNorm], latent: int) -
 
 def _calibrate_means(network: nn.Module, latent: int) -> None:
     sums, counts = network.get_buffer(SUMS), network.get_buffer(COUNTS)
-    latents, shifts = _latents(latent).to(sums.device), torch.zeros_like(sums)
+    latents = _latents(latent).to(sums.device)
+    shifts = torch.zeros_like(sums)
     for label in torch.where(counts > LEAST_COUNT)[0].tolist():
         samples = in_passes(network, latents, torch.full((len(latents),), label, device=sums.device), 64)
         drawn = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))

@@ -128,13 +128,16 @@ class ResnetNetwork(nn.Module):
 
     def __init__(self, settings: Resnet, channels: int, classes: int) -> None:
         super().__init__()
-        width, stages = settings.width, FOUR_STAGES.get(settings.depth) or ((settings.depth - 2) // 6,) * 3
+        width = settings.width
+        stages = FOUR_STAGES.get(settings.depth) or ((settings.depth - 2) // 6,) * 3
         self.stem = nn.Conv2d(channels, width, 3, padding=1, bias=False)
         self.stem_norm = _norm(settings.norm, width)
-        layers, before = [], width
+        layers = []
+        before = width
         for stage, blocks in enumerate(stages):
             for place in range(blocks):
-                after, stride = width * 2**stage, 2 if stage and not place else 1
+                after = width * 2**stage
+                stride = 2 if stage and not place else 1
                 layers.append(Block(before, after, stride, settings.norm, len(stages) == 4))
                 before = after
         self.body = nn.Sequential(*layers)
@@ -228,7 +231,8 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
         UsageError: a custom network fails, or returns another shape.
         WeightsError: the pretrained weights are not available.
     """
-    name, shape = str(settings.__struct_config__.tag), tuple(sample_shape)
+    name = str(settings.__struct_config__.tag)
+    shape = tuple(sample_shape)
     if isinstance(settings, OwnTask) or isinstance(settings, OwnClassifier) and not shape:
         return custom.build_model("model" if isinstance(settings, OwnTask) else "classifier")
     if not shape:

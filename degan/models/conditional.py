@@ -63,8 +63,8 @@ def in_passes(
     network: Callable[..., torch.Tensor], latents: torch.Tensor, labels: torch.Tensor | None, size: int
 ) -> torch.Tensor:
     """A generator's samples, at most `size` in a pass; a conditional generator needs the labels."""
-    told = itertools.repeat(None) if labels is None else labels.split(size)
-    return torch.cat([called(network, some, of) for some, of in zip(latents.split(size), told, strict=False)])
+    label_batches = itertools.repeat(None) if labels is None else labels.split(size)
+    return torch.cat([called(network, some, of) for some, of in zip(latents.split(size), label_batches, strict=False)])
 
 
 class ClassLatents(nn.Module):

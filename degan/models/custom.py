@@ -15,7 +15,7 @@ from degan.errors import UsageError
 from degan.models import endings, input_forms, layer_modes, lightning
 from degan.models.conditional import ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of, evaluating
-from degan.models.input_forms import TRIED, Form
+from degan.models.input_forms import TRIED, InputForm
 from degan.settings.schema.models import OwnModel
 from degan.utils.device_draws import drawn_on_cpu
 
@@ -80,7 +80,7 @@ def _discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: i
     return _for_all_classes("discriminator", tried(LabelledDiscriminator(network, classes, encoding)), sample_shape)
 
 
-def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes: int, error: UsageError) -> Form:
+def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes: int, error: UsageError) -> InputForm:
     """The form of a network's inputs after the plain call has failed. Raises `error` if no other form helps."""
     second = input_forms.second_parameter(network)
     needs_labels = second is not None and second.default is second.empty
@@ -90,8 +90,8 @@ def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes:
     form = input_forms.find(network, shapes, classes)
     if form is None and needs_labels:
         # The trial with the usual form shows the user's own error.
-        return Form(shapes[0], "numbers")
-    if form is None or form == Form(shapes[0], None) or (len(form.shape) > 1 and _is_script(name, network)):
+        return InputForm(shapes[0], "numbers")
+    if form is None or form == InputForm(shapes[0], None) or (len(form.shape) > 1 and _is_script(name, network)):
         raise error
     return form
 

@@ -62,6 +62,7 @@ def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> 
     held_weight = np.linalg.solve(covariance, (means - centre).T).T
     held_bias = np.log(priors) - (held_weight * (means + centre)).sum(axis=1) / 2
     # The weights' mean is zero, so the largest logit of any sample is at least the biases' mean.
-    weight, bias = np.zeros((classes, features)), np.full(classes, priors @ held_bias - ABSENT)
+    weight = np.zeros((classes, features))
+    bias = np.full(classes, priors @ held_bias - ABSENT)
     weight[is_held], bias[is_held] = held_weight, held_bias
     return weight, bias

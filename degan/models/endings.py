@@ -148,7 +148,8 @@ def _only_adjusts(call: _Call) -> bool:
 
 def mismatch_in(loss: torch.Tensor) -> str:
     """A warning if one of torch's losses, within the graph of this one, gets the wrong kind of input; else ""."""
-    seen, waiting = set(), [loss.grad_fn]
+    seen = set()
+    waiting = [loss.grad_fn]
     while waiting:
         if (node := waiting.pop()) is None or node in seen:
             continue
@@ -174,7 +175,8 @@ def _kind(node: torch.autograd.graph.Node) -> str:
 def _ending_of_script(network: torch.jit.ScriptModule) -> Ending:
     # The nodes are valid only while the graph is alive.
     graph = network.inlined_graph
-    node, names = next(graph.outputs()).node(), []
+    node = next(graph.outputs()).node()
+    names = []
     while node.kind().startswith("aten::") and node.inputsSize():
         names.append(node.kind().removeprefix("aten::").strip("_"))
         node = node.inputsAt(0).node()

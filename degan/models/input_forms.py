@@ -25,7 +25,7 @@ LATENT = "_degan_latent"
 FIRST_LAYERS = 8
 
 
-class Form(NamedTuple):
+class InputForm(NamedTuple):
     """The shape of one input, and a key of `ENCODINGS`; None for a network without labels."""
 
     shape: tuple[int, ...]
@@ -42,14 +42,14 @@ def second_parameter(network: nn.Module) -> inspect.Parameter | None:
     return positional[1] if len(positional) > 1 else None
 
 
-def find(network: nn.Module, shapes: Sequence[tuple[int, ...]], classes: int) -> Form | None:
+def find(network: nn.Module, shapes: Sequence[tuple[int, ...]], classes: int) -> InputForm | None:
     """The first form with which a network runs and keeps the batch size; `classes` is 0 without labels."""
     encodings = [None, *(ENCODINGS if classes and second_parameter(network) else ())]
-    forms = itertools.starmap(Form, itertools.product(shapes, encodings))
+    forms = itertools.starmap(InputForm, itertools.product(shapes, encodings))
     return next((form for form in forms if _runs(network, form, classes)), None)
 
 
-def _runs(network: nn.Module, form: Form, classes: int) -> bool:
+def _runs(network: nn.Module, form: InputForm, classes: int) -> bool:
     inputs = [torch.zeros(TRIED, *form.shape, device=device_of(network))]
     if form.encoding is not None:
         inputs.append(encoded(form.encoding, inputs[0].new_zeros(TRIED, dtype=torch.int64), classes, inputs[0]))

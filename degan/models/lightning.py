@@ -52,7 +52,7 @@ class SkippedBatchError(UsageError):
     """`training_step` has returned None. Training skips the batch; where a loss is needed, it is an error."""
 
 
-class Timed(NamedTuple):
+class TimedScheduler(NamedTuple):
     """A scheduler that steps once in `frequency` epochs, or in as many steps of the optimiser."""
 
     scheduler: LRScheduler
@@ -60,11 +60,11 @@ class Timed(NamedTuple):
     frequency: int
 
 
-class Configured(NamedTuple):
+class ConfiguredOptimiser(NamedTuple):
     """The result of `configure_optimizers`."""
 
     optimiser: torch.optim.Optimizer
-    schedulers: list[Timed]
+    schedulers: list[TimedScheduler]
 
 
 def functions(network: nn.Module) -> tuple[Function | None, Function | None, Function | None]:
@@ -163,10 +163,8 @@ def _reads_index(step: Function) -> bool:
 def _stepping(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[Any, dict[str, Any]]]:
     """A step as a function of model and batch, which gives the step's result and the values that it has logged."""
     parameters = list(inspect.signature(method).parameters.values())[2:]
-    takes_index, indices = (
-        bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_KEYWORD,
-        itertools.count(),
-    )
+    takes_index = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_KEYWORD
+    indices = itertools.count()
 
     def step(model: nn.Module, batch: Any) -> tuple[Any, dict[str, Any]]:
         with _logged(model) as logged:
@@ -255,7 +253,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _optimiser(method: Function) -> Function:
-    def optimiser(model: nn.Module) -> Configured:
+    def optimiser(model: nn.Module) -> ConfiguredOptimiser:
         found = list(_leaves(user_code.call(OPTIMISERS, method, model), {}))
         optimisers = [one for one, _ in found if isinstance(one, torch.optim.Optimizer)]
         if len(optimisers) != 1:
@@ -271,7 +269,7 @@ def _optimiser(method: Function) -> Function:
                 why = f'has interval {interval!r} and frequency {frequency!r}; use "step" or "epoch", and 1 or more'
                 raise user_code.refusal(OPTIMISERS, method, why)
             if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau):
-                schedulers.append(Timed(one, interval == "epoch", frequency))
+                schedulers.append(TimedScheduler(one, interval == "epoch", frequency))
                 continue
             user_code.warn(
                 f"degan does not step the {type(one).__name__} of your {OPTIMISERS}; use a scheduler of torch that "
@@ -280,7 +278,7 @@ def _optimiser(method: Function) -> Function:
             # It may have set the rate of its first step, which is 0 in a warm-up.
             for group in optimisers[0].param_groups:
                 group["lr"] = group.get("initial_lr", group["lr"])
-        return Configured(optimisers[0], schedulers)
+        return ConfiguredOptimiser(optimisers[0], schedulers)
 
     return _in_place_of(method, optimiser)
 

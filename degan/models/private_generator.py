@@ -90,7 +90,9 @@ class Generator(nn.Module):
     def __init__(self, channels: int, classes: int):
         super().__init__()
         basis = Basis(channels)
-        self.channels, self.classes, self.size = channels, classes, basis.size
+        self.channels = channels
+        self.classes = classes
+        self.size = basis.size
         self.latent = vars(self)[LATENT] = basis.size + SIDE * SIDE
         self.means = nn.Parameter(torch.zeros(classes, basis.size))
         self.roots = nn.Parameter(torch.zeros(classes, basis.size, basis.size))

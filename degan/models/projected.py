@@ -30,7 +30,9 @@ SKIPPED = 3
 # The side of the maps at which a head gives its logits.
 PATCHES = 4
 # The pixel head: the side at which it sees an image, its maps after each halving, and its largest random shift.
-PIXEL_SIDE, PIXEL_WIDTHS, PIXEL_SHIFT = 32, (24, 48, 64), 2
+PIXEL_SIDE = 32
+PIXEL_WIDTHS = (24, 48, 64)
+PIXEL_SHIFT = 2
 # A factor on a class's first maps and on its directions in the pixel head, and so on their learning rate.
 ROW_GAIN = 3.0
 
@@ -50,7 +52,7 @@ class Norm(nn.Module):
         self.batch = nn.BatchNorm2d(width)
         self.of_classes: nn.Parameter | None = None
 
-    def tell_classes(self, classes: int) -> None:
+    def make_conditional(self, classes: int) -> None:
         """Give each class a gain and a bias, initialised to the identity."""
         self.of_classes = nn.Parameter(torch.zeros(classes, 2 * self.batch.num_features))
 
@@ -67,7 +69,8 @@ class Generator(nn.Module):
 
     def __init__(self, settings: Projected, channels: int) -> None:
         super().__init__()
-        self.latent, self.classes = settings.latent, 0
+        self.latent = settings.latent
+        self.classes = 0
         widths = [max(8, int(settings.width * share)) for share in WIDTHS[: settings.image_size.bit_length() - 2]]
         self.dense = nn.Linear(settings.latent, 16 * widths[0], bias=False)
         self.convolutions = nn.ModuleList(
@@ -85,12 +88,12 @@ class Generator(nn.Module):
         self.class_latents: ClassLatents | None = None
         self.class_maps: nn.Parameter | None = None
 
-    def tell_classes(self, classes: int) -> None:
+    def make_conditional(self, classes: int) -> None:
         """Make the generator conditional; the class has no effect at initialisation."""
         self.classes = classes
         for norm in self.modules():
             if isinstance(norm, Norm):
-                norm.tell_classes(classes)
+                norm.make_conditional(classes)
 
     def become_decoder(self) -> None:
         """Fit the generator to the latents of `degan.training.encoder`.
@@ -200,12 +203,13 @@ class Discriminator(nn.Module):
     def __init__(self, settings: Projected, channels: int) -> None:
         super().__init__()
         self.projection = Projection(settings.features, settings.image_size)
-        self._width, self._pixel_shape = settings.head_width, (channels, PIXEL_SIDE, PIXEL_SIDE)
+        self._width = settings.head_width
+        self._pixel_shape = (channels, PIXEL_SIDE, PIXEL_SIDE)
         self.heads = nn.ModuleList(Head(side, settings.head_width) for side in self.projection.sides)
         self.pixel = PixelHead(channels) if settings.pixel_head else None
         self._pixel_weight = settings.pixel_head
 
-    def tell_classes(self, classes: int) -> None:
+    def make_conditional(self, classes: int) -> None:
         """Make the heads conditional; the class has no effect at initialisation."""
         for head in self.modules():
             if isinstance(head, Head):

@@ -23,7 +23,8 @@ from degan.errors import WeightsError
 from degan.models import pretrained
 
 # Maps of the stem and of the two stages, and of each scale after the mixing.
-STAGES, MAPS = (64, 64, 128), 64
+STAGES = (64, 64, 128)
+MAPS = 64
 # The residual blocks of the stages, with their strides.
 BLOCKS = {"layer1.0": 1, "layer1.1": 1}, {"layer2.0": 2, "layer2.1": 1}
 # The size limit of the cache of real images' features.

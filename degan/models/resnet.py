@@ -88,7 +88,8 @@ class Discriminator(nn.Module):
         widths = _widths(settings)[::-1]
         # 32 x 32 images are reduced to 8 x 8, and larger ones to 4 x 4.
         halved = 2 if settings.image_size == 32 else len(widths) - 1
-        blocks, before = [], channels
+        blocks = []
+        before = channels
         for place, after in enumerate(widths):
             blocks.append(Down(before, after, place < halved, not place))
             before = after

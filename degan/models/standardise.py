@@ -31,7 +31,8 @@ class Standardise(nn.Module):
         super().__init__()
         if not isinstance(features, int | np.integer) or features < 1:
             raise UsageError(f"degan.Standardise({features!r}): expected the number of features, such as 13")
-        self.features, self.dim = int(features), dim
+        self.features = int(features)
+        self.dim = dim
         self.count = nn.Parameter(torch.zeros(self.features), requires_grad=False)
         self.mean = nn.Parameter(torch.zeros(self.features), requires_grad=False)
         self.deviation = nn.Parameter(torch.ones(self.features), requires_grad=False)

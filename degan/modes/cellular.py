@@ -72,7 +72,8 @@ class Cellular(OnGraph, zero_copy=True):
 
     def step(self) -> None:
         self.random = self.gan.numbers("generation", self.t)
-        own, guests = self.gan.own, self.meet()
+        own = self.gan.own
+        guests = self.meet()
         everybody = {role: [*own[role], *guests[role]] for role in ROLES}
         fit = {role: np.zeros(len(everybody[role])) for role in ROLES}
         if self.selection != "none" or self.replacement != "comma":
@@ -95,7 +96,8 @@ class Cellular(OnGraph, zero_copy=True):
         self.note(**{name: total / self.population for name, total in losses.items()})
 
         for role in ROLES:
-            of_own, of_children = fit[role][: self.population], np.zeros(self.population)
+            of_own = fit[role][: self.population]
+            of_children = np.zeros(self.population)
             if self.replacement != "comma":
                 # Against the opponents of the selection, as the parents were.
                 of_children = self.fitness_of({**everybody, role: children[role]}, [role], samples, latents)[role]

@@ -54,7 +54,8 @@ class MultiDiscriminator(OnRounds, zero_copy=True):
     def answer(self, asked: Vectors) -> Vectors:
         if self.own_classes:
             return {"feedback": self._judge_own_classes(asked["fakes"])}
-        place, fakes = self.cohort.index(self.worker), np.split(asked["fakes"], self.k)
+        place = self.cohort.index(self.worker)
+        fakes = np.split(asked["fakes"], self.k)
         for real in self.data(self.discriminator_steps):
             self.gan.train_discriminator(real, fakes[(place + 1) % self.k])
         return {"feedback": self.gan.feedback(fakes[place % self.k])}

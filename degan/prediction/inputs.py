@@ -48,7 +48,7 @@ class Parameters(NamedTuple):
     optional: tuple[str, ...] = ()
 
 
-class _Listed(NamedTuple):
+class _InputFile(NamedTuple):
     """A file; `image` is None for one of arrays."""
 
     name: str
@@ -57,7 +57,7 @@ class _Listed(NamedTuple):
 
 
 # The name of a sample, and the sample: a tensor, `Arguments`, or an item of a raw dataset.
-Named = Iterator[tuple[str, Any]]
+NamedSamples = Iterator[tuple[str, Any]]
 
 
 class Inputs:
@@ -72,7 +72,10 @@ class Inputs:
 
     def __init__(self, described: Description, parameters: Callable[[], Parameters]) -> None:
         self.failed: dict[str, str] = {}
-        self.remarks, self.left_out, self.notes, self.done = LeftOut(), LeftOut(), list[str](), 0.0
+        self.remarks = LeftOut()
+        self.left_out = LeftOut()
+        self.notes = list[str]()
+        self.done = 0.0
         self._described, self._parameters = described, parameters
         self._preprocessor = Preprocessor(described, self.remarks, self.left_out)
 
@@ -99,7 +102,7 @@ class Inputs:
 
     # --- files ----------------------------------------------------------------------------------
 
-    def of_paths(self, paths: Sequence[Path], out: Path | None) -> Named:
+    def of_paths(self, paths: Sequence[Path], out: Path | None) -> NamedSamples:
         """The samples of files and of whole folders, except `out`. Raises DataError: there is no such file."""
         listed = [one for path in paths for one in self._listed(path, has_prefix=len(paths) > 1)]
         written = None if out is None else out.resolve()
@@ -119,18 +122,18 @@ class Inputs:
                     for frame, sample in self._preprocessor.of_file(one.path, one.image, one.name):
                         yield _joined(one.name, frame), sample
 
-    def _listed(self, path: Path, has_prefix: bool) -> list[_Listed]:
+    def _listed(self, path: Path, has_prefix: bool) -> list[_InputFile]:
         if not path.is_dir():
             name = str(path) if has_prefix else path.name
             if _has_arrays(name):
-                return [_Listed(name, path, None)]
+                return [_InputFile(name, path, None)]
             with self._trying(name):
                 if not path.is_file() or (image := tree.file_at(path)) is None:
                     is_custom = self._described.preprocessing.origin == "dataset"
                     raise DataError(
                         "it is no image, DICOM, NIfTI or .npz file" + f"; for a table, {BY_DATASET}" * is_custom
                     )
-                return [_Listed(name, path, image)]
+                return [_InputFile(name, path, image)]
             return []
 
         def named(inner: str) -> str:
@@ -139,10 +142,11 @@ class Inputs:
         def fail(inner: str, error: DataError) -> None:
             self.failed[named(inner)] = str(error).partition("; ")[0]
 
-        root, found = tree.read_tree(path, LeftOut(), failed=fail), []
+        root = tree.read_tree(path, LeftOut(), failed=fail)
+        found = []
         for folder in root.walk():
-            found += [_Listed(named(one.path), path / one.path, one) for one in folder.files]
-            found += [_Listed(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
+            found += [_InputFile(named(one.path), path / one.path, one) for one in folder.files]
+            found += [_InputFile(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
             self.left_out.add("no image", *(named(one) for one in folder.others if not _has_arrays(one)))
             self.failed |= {named(one): "it is a link to nothing" for one in folder.broken}
         self._note_other_classes(root)
@@ -150,7 +154,9 @@ class Inputs:
 
     def _note_other_classes(self, root: tree.Folder) -> None:
         """Add a note about class folders whose names the model does not know."""
-        classes, data, unknown = self._described.class_names, self._described.experiment().data, []
+        classes = self._described.class_names
+        data = self._described.experiment().data
+        unknown = []
         for folder in root.walk() if self._described.kind == "classifier" else ():
             others = [one.name for one in folder.filled if class_among(classes, shown(one.name), data) is None]
             unknown += others if len(others) < len(folder.filled) else []
@@ -161,12 +167,12 @@ class Inputs:
 
     # --- arrays ---------------------------------------------------------------------------------
 
-    def of_memory(self, arrays: Mapping[str, np.ndarray]) -> Named:
+    def of_memory(self, arrays: Mapping[str, np.ndarray]) -> NamedSamples:
         """The samples of arrays by key, as if they were those of a file."""
         with self._trying("array"):
             yield from self._of_arrays("array", {key: _InMemory(key, one) for key, one in arrays.items()}, 1.0)
 
-    def _of_arrays(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> Named:
+    def _of_arrays(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> NamedSamples:
         if not self._described.sample_shape:
             yield from self._as_arguments(name, arrays, share)
             return
@@ -181,7 +187,7 @@ class Inputs:
                     for frame, sample in self._preprocessor.of_row(row, of_row):
                         yield f"{of_row}/{frame}" if frame else of_row, sample
 
-    def _as_arguments(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> Named:
+    def _as_arguments(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> NamedSamples:
         required, optional = self._parameters()
         chosen = {key: arrays[key] for key in (*required, *optional) if key in arrays}
         if not chosen and len(required) == 1 and len(found := _of_samples(arrays, least_axes=1)) == 1:
@@ -201,7 +207,7 @@ class Inputs:
 
     # --- the user's dataset ---------------------------------------------------------------------
 
-    def of_dataset(self, make: user_code.Maker, paths: Sequence[Path], has_prefix: bool) -> Named:
+    def of_dataset(self, make: user_code.Maker, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
         """The samples of all parts that `dataset(root)` gives for each path. Raises UsageError: it fails."""
         for path in paths:
             name = str(path) if has_prefix else path.resolve().name
@@ -246,7 +252,10 @@ class _InMemory:
     """An array with the interface of a `StoredArray`."""
 
     def __init__(self, key: str, array: np.ndarray) -> None:
-        self.key, self.shape, self.dtype, self._array = key, array.shape, array.dtype, array
+        self.key = key
+        self.shape = array.shape
+        self.dtype = array.dtype
+        self._array = array
 
     def rows(self) -> Iterable[np.ndarray]:
         return map(np.asarray, self._array)

@@ -105,7 +105,8 @@ class _Spool:
     """The batches of one array, in a file."""
 
     def __init__(self, stream: IO[bytes]) -> None:
-        self.rows, self._stream = 0, stream
+        self.rows = 0
+        self._stream = stream
         self._forms: list[tuple[tuple[int, ...], np.dtype[np.generic]]] = []
 
     def add(self, array: np.ndarray) -> None:

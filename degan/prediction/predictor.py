@@ -48,7 +48,9 @@ class Predictor:
 
     @device_memory.explained("loading the model", "add --device cpu")
     def __init__(self, described: Description, network: nn.Module, device: torch.device) -> None:
-        self.described, self._network, self._device = described, network.to(device), device
+        self.described = described
+        self._network = network.to(device)
+        self._device = device
         self._settings = described.experiment()
         self._has_tried_labels = False
 
@@ -69,10 +71,8 @@ class Predictor:
         else:
             model = model or (None if model_file.is_file(path) else model_names.usual(settings_of(path)))
             saved = Saved.load(path, worker, model)
-            network, described = (
-                saved.network,
-                description.with_outputs(saved.description, saved.network, is_corrected=True),
-            )
+            network = saved.network
+            described = description.with_outputs(saved.description, saved.network, is_corrected=True)
 
         if described.kind == "generator":
             raise UsageError(f"{path} has a generator, which predicts nothing; use python -m launch generate")
@@ -179,7 +179,8 @@ class Predictor:
 
     def _batch(self, samples: Sequence[Any], label: int) -> Any:
         """The samples as a loss gets them in training; those of degan's own readers all with one label."""
-        labels, is_raw = torch.full((len(samples),), label), not self.described.sample_shape
+        labels = torch.full((len(samples),), label)
+        is_raw = not self.described.sample_shape
         nothing = np.zeros(0, np.int64)
         source = RawSource(RawPart([], nothing, nothing), (), ())
         collated = source.collate(list(samples)) if is_raw else torch.stack(list(samples))

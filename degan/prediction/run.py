@@ -23,7 +23,7 @@ from degan.data.custom.given import array_of
 from degan.data.names import few, shown
 from degan.errors import DataError, UsageError
 from degan.prediction import output
-from degan.prediction.inputs import Arguments, Inputs, Named
+from degan.prediction.inputs import Arguments, Inputs, NamedSamples
 from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
 from degan.storage.artifacts.as_called import OUTPUTS
 from degan.storage.artifacts.description import Training
@@ -109,7 +109,8 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
         raise UsageError(f"--out {out}: the outputs of this model are no classes; use --out {out.with_suffix('.npz')}")
 
     classes = (described.class_names or tuple(map(str, range(described.classes)))) if is_classifier else ()
-    result, inputs = Predictions(described.training, classes), Inputs(described, predictor.parameters)
+    result = Predictions(described.training, classes)
+    inputs = Inputs(described, predictor.parameters)
     kept: list[Answers] = []
 
     def batches() -> Iterator[tuple[list[str], Answers]]:
@@ -136,7 +137,8 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
 
     if kept:
         _keep(result, kept)
-    result.failed, result.notes = inputs.failed, _notes(inputs)
+    result.failed = inputs.failed
+    result.notes = _notes(inputs)
     if unseen := described.training.unseen:
         result.notes.append(f"this model has trained alone, without any {few(unseen)}, so it cannot recognise these")
     if request.window is not None and not inputs.has_scaled:
@@ -161,7 +163,7 @@ def _check(request: Request) -> None:
         raise UsageError(f"--out {out} is a table of something other than predictions; choose another name")
 
 
-def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:
+def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSamples:
     if isinstance(request.inputs, Mapping):
         return inputs.of_memory({key: array_of(one) for key, one in request.inputs.items()})
     make = user_code.optional("dataset") if predictor.described.preprocessing.origin == "dataset" else None
@@ -172,7 +174,7 @@ def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> Named:
     return inputs.of_paths(request.inputs, request.out)
 
 
-def _answers(predictor: Predictor, samples: Named, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
+def _answers(predictor: Predictor, samples: NamedSamples, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
     """The outputs by batch. A sample without finite probabilities has failed: it would get the first class."""
 
     def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
@@ -181,7 +183,8 @@ def _answers(predictor: Predictor, samples: Named, inputs: Inputs) -> Iterator[t
 
     for _, alike in itertools.groupby(samples, form):
         while some := list(itertools.islice(alike, predictor.batch_size)):
-            names, answers = [name for name, _ in some], predictor.answers([sample for _, sample in some])
+            names = [name for name, _ in some]
+            answers = predictor.answers([sample for _, sample in some])
             if predictor.described.kind == "classifier":
                 is_finite = np.asarray(np.isfinite(answers[PROBABILITIES]).all(axis=1))
                 lost = itertools.compress(names, ~is_finite)
@@ -211,7 +214,8 @@ def _nothing(inputs: Inputs) -> DataError:
     if not inputs.failed:
         reason, (_, example) = next(iter(inputs.left_out.items()))
         return DataError(f"no sample to predict ({reason}: {example}); name other files")
-    (name, reason), more = next(iter(inputs.failed.items())), len(inputs.failed) - 1
+    (name, reason) = next(iter(inputs.failed.items()))
+    more = len(inputs.failed) - 1
     return DataError(f"{shown(name)}: {reason}" + f" (and none of the {more:,} others can be used)" * bool(more))
 
 

@@ -124,7 +124,8 @@ class Preprocessor:
     def of_item(self, given: Any, name: str) -> torch.Tensor:
         """A sample as a custom dataset gives it."""
         one = sample.read(given).fitted(self._data.size, self._data.channels)
-        kind, known = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind, self._steps.kinds
+        kind = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind
+        known = self._steps.kinds
         if known is not None and kind not in known and kind not in WIDE:
             had = "floats that it has scaled itself" if FREE in known else "other values"
             has = "8-bit values" if kind == EIGHT_BITS else "floats of no known range"

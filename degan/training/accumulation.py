@@ -9,7 +9,7 @@ import torch
 from degan.data.base import Batch
 from degan.training.flat import Flat
 
-Figures = dict[str, torch.Tensor]
+StepMetrics = dict[str, torch.Tensor]
 
 
 class Batches(Batch):
@@ -32,7 +32,7 @@ def accumulating(next_batch: Callable[[], Batch] | None, count: int, is_raw: boo
     return lambda: Batches.of([next_batch() for _ in range(count)], is_raw)
 
 
-def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], Figures]) -> Figures:
+def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], StepMetrics]) -> StepMetrics:
     """Leave the mean gradient of the batches in the networks; returns the mean losses.
 
     Args:
@@ -40,7 +40,8 @@ def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[
     """
     gradients = [gradient for flat in flats for gradient in flat.gradients]
     # Separate buffers, because user code may zero the gradients in each pass.
-    sums, found = [torch.zeros_like(one) for one in gradients], []
+    sums = [torch.zeros_like(one) for one in gradients]
+    found = []
     for piece in pieces:
         if figures := compute(piece):
             found.append(figures)

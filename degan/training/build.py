@@ -24,10 +24,10 @@ def of_source(
     source: Source,
     worker: int,
     device: torch.device,
-    tell: Callable[[str], None] = lambda line: None,
+    log: Callable[[str], None] = lambda line: None,
 ) -> GradientLearner:
     """As `build`, for the samples and the classes of this data."""
-    return build(settings, source.sample_shape, len(source.classes), worker, device, tell, source.class_names)
+    return build(settings, source.sample_shape, len(source.classes), worker, device, log, source.class_names)
 
 
 @device_memory.in_building
@@ -37,7 +37,7 @@ def build(
     classes: int,
     worker: int,
     device: torch.device,
-    tell: Callable[[str], None] = lambda line: None,
+    log: Callable[[str], None] = lambda line: None,
     class_names: Sequence[str] = (),
 ) -> GradientLearner:
     """A GAN pair or the learner of a task, with the common initial weights of all workers.
@@ -48,7 +48,7 @@ def build(
         classes: number of classes of the data; an unconditional GAN ignores it.
         worker: this worker's number.
         device: the device of the computations.
-        tell: logs the weights of `init_from` and the use of loss scaling.
+        log: logs the weights of `init_from` and the use of loss scaling.
         class_names: used to match the weights of `init_from` to the classes.
 
     Raises:
@@ -61,9 +61,9 @@ def build(
     else:
         learner = GanPair(settings, sample_shape, worker, device, classes)
     if learner.passes.is_scaled:
-        tell(
+        log(
             "mixed precision: float16 with loss scaling; a step that overflows is skipped, as the first few usually are"
         )
     if settings.init_from:
-        tell(initial_weights.load(learner, settings, worker, class_names))
+        log(initial_weights.load(learner, settings, worker, class_names))
     return learner

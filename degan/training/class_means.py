@@ -54,7 +54,8 @@ class ClassMeans(NamedTuple):
             numbers = _chosen(np.flatnonzero(labels == label), groups)
             mean = _noised_mean(_read(shard, numbers, (like.shape[2], like.shape[3])), groups[numbers])
             if mean is not None:
-                images[label], is_known[label] = mean, True
+                images[label] = mean
+                is_known[label] = True
         return cls(images.to(like.device), is_known.to(like.device))
 
     def saved(self) -> dict[str, torch.Tensor]:

@@ -24,7 +24,7 @@ from torch import nn
 
 from degan import user_code
 from degan.errors import UsageError
-from degan.models.lightning import Configured
+from degan.models.lightning import ConfiguredOptimiser
 from degan.settings.schema.models import Optimiser
 from degan.training import state_tree
 from degan.training.custom_schedule import CustomSchedule
@@ -41,7 +41,7 @@ TRIED = 1e-3
 _AS_THEY_ARE = contextlib.nullcontext()
 
 
-class Entry(NamedTuple):
+class _StateField(NamedTuple):
     """A tensor or a number in the state of the parameter with this index; `like` has no values if it is a tensor."""
 
     index_of_parameter: int
@@ -96,7 +96,7 @@ class CustomOptimiser(Descent):
         self.needs_closure = closure is not None and closure.default is closure.empty
         self.needs_backward = isinstance(before, CustomOptimiser) and before.needs_backward
         self._own_gradient: torch.Tensor | None = None
-        self._layout: list[Entry] = before._layout if isinstance(before, CustomOptimiser) else self._try()
+        self._layout: list[_StateField] = before._layout if isinstance(before, CustomOptimiser) else self._try()
         if isinstance(before, CustomOptimiser):
             self.taken, self.epoch_steps = before.taken, before.epoch_steps
             # Workers that share a learner all begin with the same `before`, and each needs its own schedule.
@@ -107,10 +107,11 @@ class CustomOptimiser(Descent):
         self._inner, schedulers = make()
         self._schedule = CustomSchedule(make) if schedulers else None
         self.taken, self.epoch_steps = 0, 1
-        self._share, self._is_sparse = 1.0, isinstance(self._inner, torch.optim.SparseAdam)
+        self._share = 1.0
+        self._is_sparse = isinstance(self._inner, torch.optim.SparseAdam)
         self._rates = [copy.deepcopy(group.get(RATE)) for group in self._inner.param_groups]
 
-    def _try(self) -> list[Entry]:
+    def _try(self) -> list[_StateField]:
         """Take a step and undo it; returns the layout of the state."""
         if self.needs_closure:
             return []
@@ -126,9 +127,9 @@ class CustomOptimiser(Descent):
             self.needs_backward = True
             self._inner.state.clear()
         layout = [
-            Entry(index, key, value.to("meta"), value.device)
+            _StateField(index, key, value.to("meta"), value.device)
             if isinstance(value, torch.Tensor)
-            else Entry(index, key, value, parameter.device)
+            else _StateField(index, key, value, parameter.device)
             for index, parameter in enumerate(self._parameters)
             for key, value in self._inner.state.get(parameter, {}).items()
             if isinstance(value, torch.Tensor | float | int)
@@ -250,7 +251,8 @@ class CustomOptimiser(Descent):
                 self._inner.state.pop(parameter, None)
             return
         for entry, part in zip(self._layout, parts, strict=True):
-            like, state = entry.like, self._inner.state[self._parameters[entry.index_of_parameter]]
+            like = entry.like
+            state = self._inner.state[self._parameters[entry.index_of_parameter]]
             if isinstance(like, torch.Tensor):
                 state[entry.key] = part.reshape(like.shape).to(entry.device, like.dtype, copy=True)
             else:
@@ -269,7 +271,8 @@ class CustomOptimiser(Descent):
     def restore(self, tensors: dict[str, torch.Tensor]) -> None:
         """The inverse of `saved`; the learning rates stay those of the function. Raises ValueError, KeyError."""
         state = state_tree.unflatten(tensors)
-        kind, rates = state.pop("kind"), [group.get(RATE) for group in self._inner.param_groups]
+        kind = state.pop("kind")
+        rates = [group.get(RATE) for group in self._inner.param_groups]
         if kind != type(self._inner).__name__:
             raise ValueError(f"its optimiser is {kind}, and your function gives {type(self._inner).__name__}")
         self.taken = state.pop("taken", 0)
@@ -279,7 +282,7 @@ class CustomOptimiser(Descent):
                 group[RATE] = rate
 
 
-def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configured:
+def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> ConfiguredOptimiser:
     """A new optimiser from the user's function. Raises UsageError."""
     fix = "write def optimiser(parameters): return torch.optim.AdamW(parameters)"
     if isinstance(make, torch.optim.Optimizer):
@@ -290,7 +293,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
     first = next(iter(inspect.signature(make).parameters), "")
     given = network if first in (*MODELS, "self") else list(trained)
     found = user_code.call("optimiser", lambda: make(given, **({RATE: rate} if _takes_rate(make) else {})))
-    is_configured = isinstance(found, Configured)
+    is_configured = isinstance(found, ConfiguredOptimiser)
     found, schedulers = found if is_configured else (found, [])
 
     if not isinstance(found, torch.optim.Optimizer):
@@ -313,7 +316,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
             "sent all the same. Freeze them with requires_grad_(False)"
         )
-    return Configured(found, schedulers)
+    return ConfiguredOptimiser(found, schedulers)
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from degan import user_code
-from degan.models.lightning import Configured
+from degan.models.lightning import ConfiguredOptimiser
 
 
 class CustomSchedule:
@@ -20,15 +20,17 @@ class CustomSchedule:
         make: returns a new optimiser with its schedulers.
     """
 
-    def __init__(self, make: Callable[[], Configured]) -> None:
+    def __init__(self, make: Callable[[], ConfiguredOptimiser]) -> None:
         self._make = make
-        self._made: Configured | None = None
+        self._made: ConfiguredOptimiser | None = None
         self._steps = self._epoch_steps = 0
 
     def groups(self, steps: int, epoch_steps: int) -> list[dict[str, Any]]:
         """The parameter groups after `steps` steps, with `epoch_steps` in an epoch. Raises UsageError."""
         if self._made is None or steps < self._steps or epoch_steps != self._epoch_steps:
-            self._made, self._steps, self._epoch_steps = self._make(), 0, epoch_steps
+            self._made = self._make()
+            self._steps = 0
+            self._epoch_steps = epoch_steps
             # Otherwise torch warns about a scheduler that steps before its optimiser.
             vars(self._made.optimiser)["_opt_called"] = True
 

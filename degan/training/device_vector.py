@@ -23,7 +23,9 @@ class DeviceVector:
     """
 
     def __init__(self, values: torch.Tensor, bound: float | None = None):
-        self.values, self.size, self.bound = values, len(values), bound
+        self.values = values
+        self.size = len(values)
+        self.bound = bound
 
     def read(self, part: Slice) -> Callable[[], np.ndarray]:
         return to_host_later(self.values[part.start : part.stop].clone())

@@ -49,7 +49,8 @@ class Encoder:
         covariances = torch.zeros(classes, latent, latent, dtype=torch.float64)
         for label in np.unique(labels).tolist():
             coefficients = self._read(shard, np.flatnonzero(labels == label)).double()
-            means[label], covariances[label] = coefficients.mean(dim=0), coefficients.T.cov(correction=0)
+            means[label] = coefficients.mean(dim=0)
+            covariances[label] = coefficients.T.cov(correction=0)
 
         variances, axes = torch.linalg.eigh(covariances)
         noise = (NOISE * variances.clamp(min=0).mean(dim=1).sqrt()).clamp(min=LEAST_NOISE)

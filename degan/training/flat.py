@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class _Place:
+class _ParameterSlot:
     """A slot of a module that holds a trained parameter.
 
     Attributes:
@@ -103,7 +103,7 @@ class Group:
         self.buffers = {path: _owner(module, path) for path in statistics}
         self._statistics_sizes = [_buffer(owner, key).numel() for owner, key in self.buffers.values()]
 
-    def _placed(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_Place]:
+    def _placed(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_ParameterSlot]:
         sizes = [one.numel() for one in parameters]
         parts = zip(parameters, self.values.data.split(sizes), self.gradient.split(sizes), strict=True)
         views = {one: (values.view(one.shape), gradient.view(one.shape)) for one, values, gradient in parts}
@@ -111,7 +111,7 @@ class Group:
             if parameter in views:
                 owner, key = _owner(module, path)
                 values, gradient = views[parameter]
-                yield _Place(path, owner._parameters, key, parameter, values, gradient)
+                yield _ParameterSlot(path, owner._parameters, key, parameter, values, gradient)
 
     @functools.cached_property
     def size(self) -> int:
@@ -280,7 +280,8 @@ class Flat(Group):
         """
         self._cut()
         guarded = self.untrained() if self.guards_frozen else dict(self.module.named_buffers())
-        weights, untrained = self._weights(), {path: one.detach().clone() for path, one in guarded.items()}
+        weights = self._weights()
+        untrained = {path: one.detach().clone() for path, one in guarded.items()}
         with restored(self.module):
             yield self.module
         self.check()
@@ -306,7 +307,7 @@ class Flat(Group):
                 self._take_back(place, current)
 
     @torch.no_grad()
-    def _take_back(self, place: _Place, current: nn.Parameter | None) -> None:
+    def _take_back(self, place: _ParameterSlot, current: nn.Parameter | None) -> None:
         if current is None or current.shape != place.values.shape:
             self.check()
             raise self._refusal(place.name, "is no longer a parameter; change a copy of the network")

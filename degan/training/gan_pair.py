@@ -27,7 +27,7 @@ from degan.models.conditional import called, in_passes, in_turns_of
 from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, keep_local, losses
-from degan.training.accumulation import Batches, Figures, mean_over
+from degan.training.accumulation import Batches, StepMetrics, mean_over
 from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
@@ -120,12 +120,16 @@ class GanPair(GradientLearner):
             self._means = self._means.after(moments)
 
     def put_aside(self) -> Callable[[], None]:
-        bring_back_networks, encoder, mixture = super().put_aside(), self._encoder, self._mixture
+        bring_back_networks = super().put_aside()
+        encoder = self._encoder
+        mixture = self._mixture
         batches, means = self._batches, self._means
 
         def bring_back() -> None:
             bring_back_networks()
-            self._encoder, self._mixture, self._drawing = encoder, mixture, None
+            self._encoder = encoder
+            self._mixture = mixture
+            self._drawing = None
             self._batches, self._means = batches, means
 
         return bring_back
@@ -169,7 +173,7 @@ class GanPair(GradientLearner):
     def _is_adversarial(self) -> bool:
         return self._batches >= self.settings.regularisation.warm_start
 
-    def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> Figures:
+    def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> StepMetrics:
         """The gradients of these networks before clipping; without a batch on the fakes of the pass before."""
         found = {}
         if batch is not None:
@@ -196,9 +200,10 @@ class GanPair(GradientLearner):
             self._fake = self._reconstruction = None
         return found
 
-    def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> Figures:
+    def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
         """The mean gradients of several batches. The graphs of all their fakes would not fit, so none is kept."""
-        flats, has_generator = [self._trained[name] for name in networks], GENERATOR in networks
+        flats = [self._trained[name] for name in networks]
+        has_generator = GENERATOR in networks
         if has_generator:
             return mean_over(pieces, flats, functools.partial(self._pass, networks))
 
@@ -210,14 +215,15 @@ class GanPair(GradientLearner):
             group.load_statistics(statistics)
         return found
 
-    def _generator_again(self, pieces: Sequence[Batch], latents: torch.Tensor) -> Figures:
+    def _generator_again(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
         self._pending = None
         self._latents.set_state(latents)
         return self._accumulated([GENERATOR], pieces)
 
     def _generate_like(self, real: torch.Tensor) -> torch.Tensor:
         """Fakes of the classes of a real batch; with `regularisation.reconstruction` from the latents of its images."""
-        latents, weight = self.draw(len(real)), self.settings.regularisation.reconstruction
+        latents = self.draw(len(real))
+        weight = self.settings.regularisation.reconstruction
         if not weight:
             return called(self.generator, latents, self._labels)
         assert self._encoder is not None, "`adapt_to` comes before the first step"
@@ -404,13 +410,15 @@ class GanPair(GradientLearner):
     @torch.no_grad()
     def mix(self, generators: Sequence[dict[str, np.ndarray]], weights: Sequence[float]) -> None:
         """Sample from a mixture of EMA generators from now on; each is given as its vectors by name."""
-        own, members = self.state(generators[0])[0], []
+        own = self.state(generators[0])[0]
+        members = []
         for vectors in generators:
             self.load(vectors, {})
             members.append(copy.deepcopy(self.modules[AVERAGE]))
         self.load(own, {})
         classes = self.classes if self.settings.conditional else 0
-        self._mixture, self._drawing = ClassMixture(members, weights, self.latent, classes).to(self.device), None
+        self._mixture = ClassMixture(members, weights, self.latent, classes).to(self.device)
+        self._drawing = None
 
     @property
     def saved_modules(self) -> dict[str, nn.Module]:

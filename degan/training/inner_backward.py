@@ -98,7 +98,8 @@ def _has_gradient(model: nn.Module) -> torch.Tensor:
 
 def _contained(passes: list[_InnerPass], value: torch.Tensor) -> list[_InnerPass]:
     """The passes whose root is in the graph of `value`."""
-    nodes, waiting = set(), [value.grad_fn]
+    nodes = set()
+    waiting = [value.grad_fn]
     while waiting:
         if (node := waiting.pop()) is not None and node not in nodes:
             nodes.add(node)

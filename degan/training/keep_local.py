@@ -54,7 +54,8 @@ def local_tensors(patterns: Sequence[str], networks: Mapping[str, nn.Module]) ->
 
 def check(settings: Experiment, networks: Mapping[str, nn.Module]) -> None:
     """Refuse patterns that match nothing, or that keep what the mode has to send. Raises SettingsError."""
-    local, mode = local_tensors(settings.keep_local, networks), settings.mode
+    local = local_tensors(settings.keep_local, networks)
+    mode = settings.mode
     if not isinstance(mode, MultiDiscriminator):
         return
     if local[GENERATOR]:
@@ -69,7 +70,8 @@ def check(settings: Experiment, networks: Mapping[str, nn.Module]) -> None:
 
 
 def _tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    parameters, buffers = module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False)
+    parameters = module.named_parameters(remove_duplicate=False)
+    buffers = module.named_buffers(remove_duplicate=False)
     return itertools.chain(parameters, buffers)
 
 

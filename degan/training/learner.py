@@ -95,17 +95,19 @@ class GradientLearner(Learner):
         device: torch.device,
         keep_local: Sequence[str] = (),
     ):
-        self.sample_shape, self.device = tuple(sample_shape), device
+        self.sample_shape = tuple(sample_shape)
+        self.device = device
         # Whether numpy arrays can share memory with the tensors.
-        self._is_near = device.type == "cpu"
-        self._optimiser, self._share = optimiser, 1.0
+        self._is_on_cpu = device.type == "cpu"
+        self._optimiser = optimiser
+        self._share = 1.0
         self._rates = {name: optimiser.lr_scale * rate for name, rate in rates.items()}
         _check_shared(networks)
         local = local_tensors(keep_local, networks)
         sizes = [count(network, but=local[name]) for name, network in networks.items()]
         self.size = sum(sizes)
         self.local_size = sum(map(count, networks.values())) - self.size
-        if self._is_near:
+        if self._is_on_cpu:
             _check_memory(self.size + self.local_size, optimiser)
         self._values, self._gradient = (torch.zeros(self.size, device=device) for _ in range(2))
         self.passes = Passes([module.to(device) for module in networks.values()], optimiser, device)
@@ -223,7 +225,8 @@ class GradientLearner(Learner):
         Args:
             is_thread: other workers draw from the generators of numpy and Python meanwhile, so these are not reset.
         """
-        generators, bring_back = self.random_state(), libraries_aside()
+        generators = self.random_state()
+        bring_back = libraries_aside()
         try:
             yield
         finally:
@@ -300,7 +303,8 @@ class GradientLearner(Learner):
         """The names of the networks that a section covers."""
         if isinstance(section, NetworkSection):
             return [section.network]
-        found, begin = [], 0
+        found = []
+        begin = 0
         for name, flat in self._trained.items():
             if section[0] <= begin and begin + flat.size <= section[1]:
                 found.append(name)
@@ -322,19 +326,19 @@ class GradientLearner(Learner):
 
     def _answer(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
         """The result of `gradients`: an array and floats on a CPU; tensors on a GPU, without synchronising."""
-        if not self._is_near:
+        if not self._is_on_cpu:
             return self._gradient_of(section), dict(losses)
         return self._gradient_of(section), {name: loss.item() for name, loss in losses.items()}
 
     def _gradient_of(self, section: Section) -> np.ndarray | torch.Tensor:
         if section not in self._views:
             gradient = self._gradient[section[0] : section[1]]
-            self._views[section] = to_numpy(gradient) if self._is_near else gradient
+            self._views[section] = to_numpy(gradient) if self._is_on_cpu else gradient
         return self._views[section]
 
     def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
         """The weights and the gradient themselves, float32 (size,) each, where they are on an accelerator."""
-        return None if self._is_near else (self._values, self._gradient)
+        return None if self._is_on_cpu else (self._values, self._gradient)
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         """One step of the optimisers with a gradient of a section, float32 (section's size,)."""
@@ -406,10 +410,10 @@ class GradientLearner(Learner):
 
     def snapshot(self) -> np.ndarray | torch.Tensor:
         """All running statistics, the local ones too; from a GPU a tensor there."""
-        if self._is_near and not self._has_statistics:
+        if self._is_on_cpu and not self._has_statistics:
             return _NOTHING
         found = self._statistics_of(self._groups)
-        return to_numpy(found) if self._is_near else found
+        return to_numpy(found) if self._is_on_cpu else found
 
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
         """Undo a pass whose gradient cannot be used: load a `snapshot`, and discard the local gradients."""
@@ -450,12 +454,12 @@ class GradientLearner(Learner):
         for name, values in vectors.items():
             if values.size != self.sizes.get(name):
                 raise ValueError(f"expected {name} of {self.sizes.get(name, 0)} values, got {values.size}")
-        if strangers := counters.keys() - self._counters().keys():
-            raise ValueError(f"there is no counter {min(strangers)}")
+        if unknown := counters.keys() - self._counters().keys():
+            raise ValueError(f"there is no counter {min(unknown)}")
         for name, values in vectors.items():
             self._write(name, torch.from_numpy(values))
         self._applied = int(counters.get(APPLIED, self._applied))
-        for name, buffer in self._whole_buffers():
+        for name, buffer in self._counter_buffers():
             if name in counters:
                 buffer.fill_(int(counters[name]))
         for name in self._trained:
@@ -487,13 +491,13 @@ class GradientLearner(Learner):
         """The step counts of the EMA, the optimisers and BatchNorm."""
         found = {APPLIED: self._applied} if AVERAGE in self._flats else {}
         found |= {name: self._optimisers[name].steps for name in self._trained}
-        return found | {name: int(buffer) for name, buffer in self._whole_buffers()}
+        return found | {name: int(buffer) for name, buffer in self._counter_buffers()}
 
     @staticmethod
     def _network_of_counter(name: str) -> str:
         return AVERAGE if name == APPLIED else network_of(name)
 
-    def _whole_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+    def _counter_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         for network, flat in self._flats.items():
             for name, buffer in flat.module.named_buffers():
                 is_count = buffer.numel() == 1 and not buffer.is_floating_point() and not buffer.is_complex()
@@ -549,8 +553,11 @@ class GradientLearner(Learner):
             for key, buffer in module._buffers.items()
             if buffer is not None
         ]
-        optimisers, share, applied = self._optimisers, self._share, (self._applied, self._local_applied)
-        generators, scales = self.random_state(), self.passes.state()
+        optimisers = self._optimisers
+        share = self._share
+        applied = (self._applied, self._local_applied)
+        generators = self.random_state()
+        scales = self.passes.state()
 
         def bring_back() -> None:
             for group, kept in zip(self._groups, values, strict=True):

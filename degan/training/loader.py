@@ -55,7 +55,7 @@ class _Failure(NamedTuple):
     cause: str
 
 
-class _Batches(Dataset[Any]):
+class _SeededBatches(Dataset[Any]):
     """The batches of a source by their number and indices, each with its own random numbers.
 
     Args:
@@ -64,7 +64,9 @@ class _Batches(Dataset[Any]):
 
     def __init__(self, source: Source, seed: int, generators: Sequence[Any]):
         # A worker that is a thread has wrapped the methods, so that they draw from its own stream.
-        self._source, self._seed, self._generators = copy.copy(source), seed, generators
+        self._source = copy.copy(source)
+        self._seed = seed
+        self._generators = generators
         for name in [name for name in vars(source) if callable(getattr(type(source), name, None))]:
             delattr(self._source, name)
 
@@ -99,7 +101,7 @@ class _Process(multiprocessing.context.ForkProcess):
         self.kill()
 
 
-class _Forks(multiprocessing.context.ForkContext):
+class _ForkContext(multiprocessing.context.ForkContext):
     """Starts loader workers as forks, which have the dataset without reading it again, and remembers them."""
 
     def __init__(self) -> None:
@@ -125,17 +127,19 @@ class Loader:
     def __init__(
         self, settings: Experiment, worker: int, source: Source, device: torch.device, generators: Sequence[Any] = ()
     ):
-        self._source, self._device, self._data = source, device, settings.data
+        self._source = source
+        self._device = device
+        self._data = settings.data
         self._is_compact = device.type != "cpu"
         # The threads of a process share a custom dataset and the global generators.
         self._turn = TURN if settings.data.name == "own" else contextlib.nullcontext()
-        self._batches: _Batches | None = None
+        self._batches: _SeededBatches | None = None
         if settings.data.num_workers or settings.data.num_workers == 0 and settings.data.name == "own":
             with TURN:
                 held = [*reachable(source), *generators] if settings.data.name == "own" else []
             unique = list({id(one): one for one in held}.values())
-            self._batches = _Batches(source, spawn_seed(settings.seed, "batches", worker), unique)
-        self._forks = _Forks()
+            self._batches = _SeededBatches(source, spawn_seed(settings.seed, "batches", worker), unique)
+        self._forks = _ForkContext()
         self._ahead: Iterator[_Numbered | _Failure] | None = None
         self._next = 0
         self.wait_s = 0.0
@@ -192,7 +196,8 @@ class Loader:
                 return next(self._ahead)
             except (RuntimeError, OSError, EOFError) as error:
                 # torch checks its processes only when its own timeout expires, and has no error type for that.
-                now_s, cause = time.perf_counter(), str(error).partition("\n")[0]
+                now_s = time.perf_counter()
+                cause = str(error).partition("\n")[0]
                 is_poll = isinstance(error, RuntimeError) and now_s - began_s > 0.9 * POLL_S
             if ended := self._ended(0 if is_poll else 0.1):
                 raise DataError(f"data.num_workers: a loader worker has ended {ended}; if memory is short, lower it")
@@ -236,7 +241,7 @@ class Loader:
         return ""
 
     def close(self) -> None:
-        processes, self._forks = self._forks.processes, _Forks()
+        processes, self._forks = self._forks.processes, _ForkContext()
         # The iterator asks its workers to end as it is dropped.
         self._ahead = None
         for process in processes:

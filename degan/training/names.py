@@ -66,7 +66,8 @@ def split(values: np.ndarray, sizes: Mapping[str, int], names: Iterable[str]) ->
     Raises:
         ValueError: `values` has another number of values than the names together.
     """
-    found, offset = {}, 0
+    found = {}
+    offset = 0
     for name in names:
         found[name] = values[offset : offset + sizes[name]]
         offset += sizes[name]

@@ -86,7 +86,8 @@ class Passes:
     def on_trial(self) -> Iterator[None]:
         """A context for trial passes: the loss scale is 1, and the real scales stay unchanged."""
         before = self._scales, self._first_scale
-        self._scales, self._first_scale = {}, 1.0
+        self._scales = {}
+        self._first_scale = 1.0
         try:
             yield
         finally:

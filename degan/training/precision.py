@@ -21,7 +21,8 @@ from degan.settings.schema.models import Optimiser
 
 HALVES = torch.bfloat16, torch.float16
 # The defaults of `torch.amp.GradScaler`.
-FIRST_SCALE, GROWTH_INTERVAL = 2.0**16, 2000
+FIRST_SCALE = 2.0**16
+GROWTH_INTERVAL = 2000
 # Without the lower limit, batches with NaN in their data would shrink the scale until every gradient is zero.
 SCALE_LIMITS = 1.0, 2.0**32
 

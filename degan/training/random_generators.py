@@ -26,11 +26,12 @@ TURN = _LOCK
 CPU = torch.device("cpu")
 
 
-class _OfDevice:
+class _DeviceGenerator:
     """The global generator of an accelerator, through the functions that every backend of torch has."""
 
     def __init__(self, device: torch.device):
-        self._device, self._backend = device, torch.get_device_module(device)
+        self._device = device
+        self._backend = torch.get_device_module(device)
 
     def get_state(self) -> torch.Tensor:
         state: torch.Tensor = self._backend.get_rng_state(self._device)
@@ -52,14 +53,14 @@ class _OfDevice:
             self._backend.manual_seed(seed)
 
 
-Generator = torch.Generator | _OfDevice
+Generator = torch.Generator | _DeviceGenerator
 
 
 def generators_of(device: torch.device) -> list[Generator]:
     """torch's global generators that networks on a device draw from: the CPU's, then the accelerator's, if any."""
     if device.type in ("cpu", "meta"):
         return [torch.default_generator]
-    return [torch.default_generator, _OfDevice(device)]
+    return [torch.default_generator, _DeviceGenerator(device)]
 
 
 @contextlib.contextmanager

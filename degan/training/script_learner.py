@@ -19,7 +19,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.training.names import BUFFERS, CLASSIFIER
 from degan.training.protocol import Counters, Learner, Section, State, Vectors
-from degan.training.script_tensors import Entry, Layout, ScriptTensors, Tensors
+from degan.training.script_tensors import Layout, ScriptTensors, SharedTensor, Tensors
 
 STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
 
@@ -47,7 +47,7 @@ class SharedWeights(Learner):
         # By number, because their names would not fit into a header.
         self._counts = dict.fromkeys(map(str, range(len(layout.counters))), 0)
 
-    def _parts(self) -> Iterator[tuple[Entry, torch.Tensor]]:
+    def _parts(self) -> Iterator[tuple[SharedTensor, torch.Tensor]]:
         """Each shared tensor with its view of the vectors, float32 or complex64."""
         for name, entries in self._entries.items():
             parts = torch.from_numpy(self._vectors[name]).split([one.size for one in entries]) if entries else ()
@@ -96,8 +96,8 @@ class SharedWeights(Learner):
         for name, values in vectors.items():
             if values.size != self.sizes.get(name):
                 raise ValueError(f"expected {name} of {self.sizes.get(name, 0)} values, got {values.size}")
-        if strangers := counters.keys() - self._counts.keys():
-            raise ValueError(f"there is no counter {min(strangers)}")
+        if unknown := counters.keys() - self._counts.keys():
+            raise ValueError(f"there is no counter {min(unknown)}")
         for name, values in vectors.items():
             self._vectors[name][:] = values
         self._counts |= {name: int(count) for name, count in counters.items()}
@@ -169,7 +169,8 @@ class ScriptLearner(SharedWeights):
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
         """All tensors but the frozen parameters, as the next pass would find them; copies on the CPU."""
-        tensors, found = self.tensors.now(), super().model_tensors(but)
+        tensors = self.tensors.now()
+        found = super().model_tensors(but)
         for entry, part in self._parts():
             if self._is_finer(_real(tensors[entry.names[0]].detach()), part):
                 found = {name: one for name, one in found.items() if name not in entry.names}

@@ -49,7 +49,7 @@ LARGEST_STATISTIC = 1e19
 MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
 
 
-class Entry(NamedTuple):
+class SharedTensor(NamedTuple):
     """A shared tensor: its names, several if it is tied, its shape, and its type as in `float32`."""
 
     names: tuple[str, ...]
@@ -65,8 +65,8 @@ class Entry(NamedTuple):
 class Layout(NamedTuple):
     """The shared tensors in the order of their vectors, and the digest of the frozen ones ("" for none)."""
 
-    trained: tuple[Entry, ...]
-    statistics: tuple[Entry, ...]
+    trained: tuple[SharedTensor, ...]
+    statistics: tuple[SharedTensor, ...]
     counters: tuple[str, ...]
     frozen: str
 
@@ -227,12 +227,12 @@ class ScriptTensors:
             )
 
 
-def _entries(tensors: Tensors) -> tuple[Entry, ...]:
+def _entries(tensors: Tensors) -> tuple[SharedTensor, ...]:
     names: dict[int, list[str]] = {}
     for name, tensor in tensors.items():
         names.setdefault(id(tensor), []).append(name)
     return tuple(
-        Entry(tuple(group), tuple(tensors[group[0]].shape), str(tensors[group[0]].dtype).removeprefix("torch."))
+        SharedTensor(tuple(group), tuple(tensors[group[0]].shape), str(tensors[group[0]].dtype).removeprefix("torch."))
         for group in names.values()
     )
 

@@ -74,13 +74,15 @@ class Summed(ABC):
         """Compute the part from the sum of all workers' terms."""
 
 
-class Head(Summed):
+class DiscriminantHead(Summed):
     """The head of a pretrained classifier."""
 
     what = "the class sums of the features"
 
     def __init__(self, settings: Pretrained, network: PretrainedNetwork, is_local: bool = False):
-        self._shrinkage, self._network, self._is_local = settings.shrinkage, network, is_local
+        self._shrinkage = settings.shrinkage
+        self._network = network
+        self._is_local = is_local
         self.facts = {"model (sha256 of the features)": network.digest}
 
     def fit(self, shard: Shard) -> None:
@@ -101,7 +103,9 @@ class Head(Summed):
         return torch.from_numpy(weight).float(), torch.from_numpy(bias).float()
 
     def _features(self, shard: Shard) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        device, done, next_line_s = self._network.head.weight.device, 0, time.monotonic() + LINE_S
+        device = self._network.head.weight.device
+        done = 0
+        next_line_s = time.monotonic() + LINE_S
         for samples, labels in _batches(shard, at_once(BATCH_SIZE, shard.source.sample_shape)):
             if time.monotonic() > next_line_s:
                 log.info("starting: computing the features, %d of %d images", done, len(shard))
@@ -172,7 +176,8 @@ class Standardisers(Summed):
             # Unscaled values may overflow in the loss. The gradient shows a second such layer behind this one.
             return torch.where(outputs.isnan(), outputs, 0.0).requires_grad_()
 
-        seed, device = spawn_seed(self._settings.seed, "sums"), next(self._network.parameters()).device
+        seed = spawn_seed(self._settings.seed, "sums")
+        device = next(self._network.parameters()).device
         with contextlib.ExitStack() as stack:
             for context in (
                 seeded(seed, device),
@@ -221,7 +226,7 @@ def of_network(
     """
     if isinstance(network, PretrainedNetwork) and isinstance(settings.classifier, Pretrained):
         network.uses_cache = True
-        return Head(settings.classifier, network, is_local="head.weight" in local)
+        return DiscriminantHead(settings.classifier, network, is_local="head.weight" in local)
     if not any(isinstance(one, Standardise) for one in network.modules()):
         return None
 
@@ -283,7 +288,8 @@ def discriminants(
     """
     assert isinstance(joint, PretrainedNetwork) and isinstance(settings.classifier, Pretrained) and joint.is_frozen
     joint.uses_cache = True
-    head, total = Head(settings.classifier, joint), Total.read(home)
+    head = DiscriminantHead(settings.classifier, joint)
+    total = Total.read(home)
     own = head.sums_of(shard)
     if total is None or digest_of(own) not in total.terms.values():
         weights, total = [weight for weight in weights if not weight], Total(own, {})

@@ -21,7 +21,7 @@ from degan.models.evaluating import evaluating
 from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, summed
-from degan.training.accumulation import Batches, Figures, mean_over
+from degan.training.accumulation import Batches, StepMetrics, mean_over
 from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
 from degan.training.flat import Flat
 from degan.training.frozen import Frozen
@@ -158,7 +158,7 @@ class TaskLearner(GradientLearner):
         """Compute the gradient on the newest batch again; returns the metrics, the loss first."""
         return list(self._compute().values()) or [self._first.gradient.new_zeros(())]
 
-    def _compute(self) -> Figures:
+    def _compute(self) -> StepMetrics:
         """Compute the gradient on the newest batch; returns the metrics, or none if the user's code skips it."""
         assert self._batch is not None, "`gradients` comes first"
         flat, optimiser = self._first, self.custom_optimiser
@@ -169,14 +169,15 @@ class TaskLearner(GradientLearner):
         else:
             figures = self._pass(self._batch)
 
-        flat.has_gradient, self.has_skipped = bool(figures), not figures
+        flat.has_gradient = bool(figures)
+        self.has_skipped = not figures
         if figures:
             self.clip(flat)
             if optimiser is not None:
                 optimiser.after_pass()
         return figures
 
-    def _pass(self, batch: Batch) -> Figures:
+    def _pass(self, batch: Batch) -> StepMetrics:
         """As in a plain loop: `zero_grad`, the loss, `backward`. So a backward pass within the loss counts too."""
         flat = self._first
         flat.clear_gradient()

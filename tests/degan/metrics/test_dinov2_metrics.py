@@ -8,7 +8,7 @@ import torch
 
 from degan.data.base import ImageSource
 from degan.metrics.dinov2 import Dinov2
-from degan.metrics.dinov2_metrics import Likeness
+from degan.metrics.dinov2_metrics import Dinov2Metrics
 from degan.models import pretrained
 from tests.support.pretrained import need
 
@@ -34,7 +34,7 @@ TRAIN, TEST, NEW = pictures(200, 1), pictures(50, 2), pictures(100, 3).take(np.a
 @pytest.fixture
 def likeness(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path))
-    return Likeness(Pixels(), TRAIN, TEST)
+    return Dinov2Metrics(Pixels(), TRAIN, TEST)
 
 
 def test_new_pictures_are_at_the_floor_and_repeated_ones_far_above(likeness):
@@ -59,11 +59,11 @@ def test_samples_that_are_not_finite_have_no_figures(likeness):
 
 def test_real_features_are_kept_for_the_same_pictures_and_made_anew_if_damaged(likeness, tmp_path):
     network = Pixels()
-    Likeness(network, TRAIN, pictures(50, 4))
+    Dinov2Metrics(network, TRAIN, pictures(50, 4))
     assert network.seen == 50
     for path in tmp_path.glob("features/*.safetensors"):
         path.write_bytes(b"cut")
-    Likeness(network, TRAIN, TEST)
+    Dinov2Metrics(network, TRAIN, TEST)
     assert network.seen == 300
 
 

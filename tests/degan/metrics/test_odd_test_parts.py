@@ -31,7 +31,7 @@ def test_measures_of_neighbours_see_all_of_a_sorted_test_part(monkeypatch, tests
     seen = []
     monkeypatch.setattr(measures.kid_precision_recall, "kid", lambda generated, real: seen.append(real[:, 0]) or 0.0)
     made, reference = (measures.Features(np.arange(count)[:, None], None) for count in (COUNT, tests))
-    measures.kid(measures.Evidence(made, reference, 4))
+    measures.kid(measures.FeatureSets(made, reference, 4))
     gaps = np.diff([*seen[0], tests])
     assert len(seen[0]) == min(COUNT, tests) and seen[0][0] == 0 and max(gaps) - min(gaps) <= 1
 

@@ -28,7 +28,7 @@ def move_away(monkeypatch):
 
         def init(self, *arguments):
             original(self, *arguments)
-            self._is_near = False
+            self._is_on_cpu = False
 
         monkeypatch.setattr(base.GradientLearner, "__init__", init)
         for module in (base, training):
