@@ -12,7 +12,7 @@ import torch
 
 from degan.errors import UsageError
 from degan.training import state_tree
-from degan.training.random_generators import exchange, generators_of
+from degan.training.random_generators import Generator, exchange, generators_of
 
 # The tensors of each object, by its index in `keep`; those of the generators come last.
 Kept = list[dict[str, torch.Tensor]]
@@ -60,7 +60,7 @@ class KeptState:
         before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
         if before != now:
             raise UsageError(
-                f"keep: the checkpoint has [{', '.join(before)}], and the script [{', '.join(now)}]; keep the same"
+                f"keep: the checkpoint has [{', '.join(before)}], the script has [{', '.join(now)}]; keep the same"
             )
         for one, (kind, state) in zip(self.objects, states, strict=True):
             try:
@@ -78,7 +78,7 @@ class KeptState:
         random.seed(_mixed(secret, random.getstate()))
         np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
         for one in (*generators_of(self._device), *self.objects):
-            if isinstance(one, torch.Generator):
+            if isinstance(one, Generator):
                 one.manual_seed(_mixed(secret, one.get_state().tolist()))
             elif isinstance(one, np.random.Generator):
                 one.bit_generator.state = type(one.bit_generator)(_mixed(secret, one.bytes(16))).state

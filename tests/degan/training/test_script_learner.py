@@ -103,7 +103,7 @@ def test_a_frozen_parameter_that_changes_is_refused():
     ("model", "said"),
     [
         ([network()], "found list"),
-        ({"a.b": network()}, "must be a word"),
+        ({"a.b": network()}, "identifier"),
         (network().requires_grad_(False), "all parameters of the model are frozen"),
         (nn.Linear(1, 1, device="meta"), "has no values yet"),
     ],
@@ -144,9 +144,19 @@ def test_kept_objects_and_all_generators_come_back():
 
 def test_what_only_pickle_could_keep_and_other_objects_are_refused():
     cpu = torch.device("cpu")
-    with pytest.raises(UsageError, match="keep: the state of your Holder has a function"):
+    with pytest.raises(UsageError, match="keep: .*Holder.*function"):
         KeptState([Holder({"f": lambda: 1})], cpu).saved()
     with pytest.raises(UsageError, match="keep: a str has no state_dict"):
         KeptState(["optimiser"], cpu)
     with pytest.raises(UsageError, match=r"the checkpoint has \[Holder\]"):
         KeptState([], cpu).load(KeptState([Holder({})], cpu).saved())
+
+
+@on_device
+def test_a_secret_reseeds_the_generator_of_the_device_too(device):
+    drawn = []
+    for secret in (1, 1, 2):
+        torch.manual_seed(0)
+        KeptState([], device).reseed(secret)
+        drawn.append(torch.rand(4, device=device).tolist())
+    assert drawn[0] == drawn[1] != drawn[2]
