@@ -152,7 +152,7 @@ def train_classifier(train: Source) -> Classifier:
         DataError: fewer than 2 samples.
     """
     if len(train) < 2:
-        raise DataError(f"the metrics' classifier cannot learn from {len(train)} training samples; add some")
+        raise DataError(f"the metrics' classifier needs two training samples, but the data has {len(train)}; add some")
     log.info("training the classifier for the metrics on %d samples (once)", len(train))
     random = np.random.default_rng(_SEED)
     epochs, per_epoch = _length(train)

@@ -88,7 +88,7 @@ def _of_statistics(
         # A case that is left out on one side only would make the two means those of different cases.
         is_kept = ~np.isnan(first.values + second.values)
         if not is_kept.any():
-            return f"no test case has a value of {kind.word} with both models; look at your function"
+            return f"no test case has a value of {kind.word} with both models; check your function"
         first, second, patients = PerCase(first.values[is_kept]), PerCase(second.values[is_kept]), patients[is_kept]
         interval = paired.of_means(first.values[None], second.values[None], patients)
     else:

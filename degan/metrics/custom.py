@@ -102,7 +102,7 @@ class CustomMetrics:
             if not is_ranked:
                 raise
             self._skips_loss = True
-            log.info("the evaluation has no loss, because there %s", str(error).splitlines()[0])
+            log.info("the evaluation reports no loss, because on that data %s", str(error).splitlines()[0])
             return found
         _warn_of(LOSS, loss)
         return found | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
@@ -256,7 +256,7 @@ class _Function:
                 why = f"has the key {key!r}; use a name of 1 to {LONGEST_NAME} printable characters"
                 raise user_code.refusal("metrics", given, why)
         if self._keys and set(result) != set(self._keys):
-            why = f"returns the keys {list(result)}, and before {self._keys}; return the same keys for every batch"
+            why = f"returns the keys {list(result)}, but earlier {self._keys}; return the same keys for every batch"
             raise user_code.refusal("metrics", given, why)
         values = {key: _numbers(key, result[key], count, given) for key in self._keys or result}
         self._keys[:] = values

@@ -113,7 +113,7 @@ class Evaluator:
         test = load(data, self._settings.image_size, "train" if data.is_external else "test")
         if len(test) < 2:
             raise DataError(
-                f"the metrics cannot compare with {len(test)} test sample of {self._settings.data.name}; add some"
+                f"the metrics need two test samples, but {self._settings.data.name} has {len(test)}; add some"
             )
         return test
 

@@ -182,7 +182,7 @@ class TaskEvaluator:
             name, statistic = next(iter(self.rows(model, cases).statistics.items()))
         except UsageError as error:
             # A small part may lack a class, which is no reason to end a run.
-            user_code.warn(f"there is no validation figure, because on that part {str(error).splitlines()[0]}")
+            user_code.warn(f"there is no validation metric, because on that part {str(error).splitlines()[0]}")
             return None
         return Metric(name, statistic.value, 0.0, details=_details(statistic, cases))
 

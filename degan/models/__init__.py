@@ -110,7 +110,7 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
         for name, layer in list(discriminator.named_modules()):
             if isinstance(layer, WEIGHTED):
                 if "weight" not in layer._parameters and not is_parametrized(layer, "weight"):
-                    why = f"layer {name} of your discriminator has a norm of its own already"
+                    why = f"layer {name} of your discriminator already has a weight normalisation"
                     raise SettingsError(f"regularisation.spectral_norm: {why}; leave one of the two out")
                 with drawn_on_cpu():
                     spectral_norm(layer)

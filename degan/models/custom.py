@@ -69,7 +69,7 @@ def _generator(network: nn.Module, latent: int, sample_shape: tuple[int, ...], c
 
 def _discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     def tried(discriminator: nn.Module) -> nn.Module:
-        _try("discriminator", discriminator, torch.zeros(TRIED, *sample_shape), (TRIED,), "one logit a sample")
+        _try("discriminator", discriminator, torch.zeros(TRIED, *sample_shape), (TRIED,), "one logit for each sample")
         return discriminator
 
     try:
@@ -125,7 +125,7 @@ def _for_all_classes(name: str, network: nn.Module, shape: tuple[int, ...]) -> n
 def build_classifier(sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     """The classifier for samples of any shape. Raises as `build`."""
     network = _network("classifier", "classifier.name")
-    hint = "one logit a class" + (
+    hint = "one logit for each class" + (
         "; for other outputs, call it model" if user_code.optional("loss") is not None else ""
     )
     samples = torch.zeros(TRIED, *sample_shape, device=device_of(network))
@@ -154,7 +154,7 @@ def _as_integers(network: nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[
     """Every sample of a classifier is float32, which holds a token ID exactly. Raises UsageError."""
     samples, *others = inputs
     if samples.is_floating_point() and (samples != samples.round()).any():
-        raise UsageError("your classifier takes integers, and the samples have fractions; give them as int64")
+        raise UsageError("your classifier takes integers, but the samples have fractional values; give them as int64")
     return (samples.long(), *others)
 
 
@@ -224,7 +224,7 @@ def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[i
     lazy = drawn_on_cpu() if any(map(is_lazy, network.parameters())) else contextlib.nullcontext()
     with evaluating(network) as seen, torch.no_grad(), lazy:
         if seen is None:
-            raise UsageError(f"your {name} has a method `train` that returns nothing; end it with `return self`")
+            raise UsageError(f"your {name} has a method `train` that returns None; end it with `return self`")
         found, ending = user_code.call(f"{name} for {_shape(samples)}", endings.traced, network, samples)
     if not isinstance(found, torch.Tensor):
         raise UsageError(f"your {name} gives a {type(found).__name__}; expected a tensor {_text(expected)}")

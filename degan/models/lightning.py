@@ -141,7 +141,7 @@ def _try(network: nn.Module, methods: Mapping[str, Function], batch: Any) -> Non
 def _name_unused(methods: Mapping[str, Function]) -> None:
     for part, name in (("loss", TRAINING), ("metrics", VALIDATION), ("optimiser", OPTIMISERS)):
         if name in methods and user_code.optional(part) is not None:
-            user_code.warn(f"your {part} takes the place of your module's {name}")
+            user_code.warn(f"your {part} overrides your module's {name}")
     hooks = [name for name in methods if name.startswith("on_") or name in HOOKS]
     hooks += [TEST] if TEST in methods and VALIDATION in methods else []
     if hooks:
@@ -217,7 +217,7 @@ def _loss(method: Function) -> Function:
                 f"your {TRAINING} returns None for the test data; add a {VALIDATION} for the metrics"
             )
         if others := [name for name, one in logged.items() if one is not value]:
-            user_code.warn(f"of your {TRAINING} degan records the loss alone; log {', '.join(others)} in {VALIDATION}")
+            user_code.warn(f"degan records only the loss of your {TRAINING}; log {', '.join(others)} in {VALIDATION}")
         return result
 
     return _in_place_of(method, loss)

@@ -66,7 +66,7 @@ def _download(name: str, folder: Path) -> bytes:
         if _checked(name, content) is not None:
             return content
     raise WeightsError(
-        f"the download of {name} is damaged, or other weights than expected, and was not stored; check your proxy and "
+        f"the download of {name} is damaged or has an unexpected digest, and was not stored; check your proxy and "
         f"HF_ENDPOINT, or run python -m degan.fetch {name} on another machine and copy its file to {folder}"
     )
 

@@ -89,7 +89,7 @@ class Inputs:
         try:
             yield
         except MemoryError:
-            self.failed[name] = "it does not fit into the memory"
+            self.failed[name] = "it does not fit into memory"
         except Exception as error:  # The readers raise many kinds.
             is_ours = isinstance(error, UsageError)
             reason = str(error).partition("\n")[0] if is_ours else f"it cannot be read ({why_unreadable(error)})"
@@ -131,7 +131,7 @@ class Inputs:
                 if not path.is_file() or (image := tree.file_at(path)) is None:
                     is_custom = self._described.preprocessing.origin == "dataset"
                     raise DataError(
-                        "it is no image, DICOM, NIfTI or .npz file" + f"; for a table, {BY_DATASET}" * is_custom
+                        "it is not an image, DICOM, NIfTI or .npz file" + f"; for a table, {BY_DATASET}" * is_custom
                     )
                 return [_InputFile(name, path, image)]
             return []
@@ -148,7 +148,7 @@ class Inputs:
             found += [_InputFile(named(one.path), path / one.path, one) for one in folder.files]
             found += [_InputFile(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
             self.left_out.add("no image", *(named(one) for one in folder.others if not _has_arrays(one)))
-            self.failed |= {named(one): "it is a link to nothing" for one in folder.broken}
+            self.failed |= {named(one): "it is a broken link" for one in folder.broken}
         self._note_other_classes(root)
         return found
 
@@ -267,7 +267,7 @@ def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
     others = [one for key, one in arrays.items() if len(one.shape) >= least_axes and kind_of_key(key) is None]
     chosen = named or (list(arrays.values()) if len(arrays) == 1 else others)
     if not named and len(chosen) != 1:
-        raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; call the one with the samples images, or x")
+        raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; name the one with the samples images or x")
     filled = [array for array in chosen if array.shape[:1] not in ((), (0,))]
     if not filled:
         raise DataError("its array has no rows")

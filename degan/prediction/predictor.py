@@ -37,7 +37,7 @@ from degan.training.random_generators import CPU
 
 PROBABILITIES = "probabilities"
 _BATCH_SIZE = 64
-_NEEDS_LABELS = "your loss gives the labels to the model, and new images have none; call it yourself: degan.load(RUN)"
+_NEEDS_LABELS = "your loss passes the labels to the model, but new images have none; call it yourself: degan.load(RUN)"
 
 # By name, arrays with one row for each sample.
 Answers = dict[str, np.ndarray]

@@ -106,7 +106,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     described, out = predictor.described, request.out
     is_classifier = described.kind == "classifier"
     if out is not None and out.suffix.lower() == ".csv" and not is_classifier:
-        raise UsageError(f"--out {out}: the outputs of this model are no classes; use --out {out.with_suffix('.npz')}")
+        raise UsageError(f"--out {out}: a .csv file needs a classifier; use --out {out.with_suffix('.npz')}")
 
     classes = (described.class_names or tuple(map(str, range(described.classes)))) if is_classifier else ()
     result = Predictions(described.training, classes)

@@ -156,7 +156,7 @@ class Preprocessor:
         steps = self._steps
         if steps.reading is None and facts.is_revised:
             raise DataError(
-                "the run does not record whether it has turned and scaled such files; predict in a site's run folder"
+                "the run does not record whether it has rotated and scaled such files; predict in a site's run folder"
             )
         if facts.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, OWN_RANGE)):
             raise DataError(f"it is CT, for which the model records no range; {_WINDOW}")

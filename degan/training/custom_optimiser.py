@@ -286,7 +286,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
     """A new optimiser from the user's function. Raises UsageError."""
     fix = "write def optimiser(parameters): return torch.optim.AdamW(parameters)"
     if isinstance(make, torch.optim.Optimizer):
-        raise UsageError(f"your optimiser is an object over other parameters than those of the workers; {fix}")
+        raise UsageError(f"your optimiser is an instance, which cannot hold the workers' parameters; {fix}")
     if not callable(make):
         raise UsageError(f"your optimiser is a {type(make).__name__}, not a function; {fix}")
     trained = {one: name for name, one in network.named_parameters() if one.requires_grad}
@@ -309,12 +309,12 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
             group[RATE] = group.get("max_lr", group.get("initial_lr", group[RATE]))
     stepped = {one for group in found.param_groups for one in group["params"]}
     if not stepped <= set(network.parameters()) or stepped.isdisjoint(trained):
-        why = "is over other parameters than those that the model trains; pass its argument on to the optimiser"
+        why = "does not hold the model's trainable parameters; pass its argument on to the optimiser"
         raise user_code.refusal("optimiser", make, why)
     if left := [name for one, name in trained.items() if one not in stepped]:
         user_code.warn(
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
-            "sent all the same. Freeze them with requires_grad_(False)"
+            "still sent. Freeze them with requires_grad_(False)"
         )
     return ConfiguredOptimiser(found, schedulers)
 
@@ -328,4 +328,4 @@ def warn_of_replaced(settings: Optimiser, make: Callable[..., Any]) -> None:
     """Warn about the settings that the user's optimiser overrides."""
     names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [RATE])]
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
-        user_code.warn(f"your optimiser takes the place of {', '.join(changed)}")
+        user_code.warn(f"your optimiser overrides {', '.join(changed)}")

@@ -70,7 +70,7 @@ class GanPair(GradientLearner):
         if settings.regularisation.augment and len(sample_shape) != 3:
             raise SettingsError("regularisation.augment: needs images, but the data has none; remove it")
         if settings.regularisation.reconstruction and len(sample_shape) != 3:
-            raise SettingsError("regularisation.reconstruction: encodes images, and the data has none; set it to 0")
+            raise SettingsError("regularisation.reconstruction: needs images, but the data has none; set it to 0")
         with seeded(spawn_seed(settings.seed, "weights"), device):
             generator, discriminator = models.pair_of(settings, tuple(sample_shape), classes)
         networks = {"generator": generator, "discriminator": discriminator}

@@ -66,7 +66,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
         unfit = [name for name in wanted if name not in fitting]
         if network == first and 2 * len(unfit) > len(wanted):
             raise UsageError(
-                f"init_from: {file} holds other networks: {len(unfit)} of the {len(wanted)} parameters of the "
+                f"init_from: {file} holds different networks: {len(unfit)} of the {len(wanted)} parameters of the "
                 f"{network} are missing or have another shape ({unfit[0]}); use the model and image size of that run"
             )
         module.load_state_dict(fitting, strict=False)

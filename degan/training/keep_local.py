@@ -60,12 +60,12 @@ def check(settings: Experiment, networks: Mapping[str, nn.Module]) -> None:
         return
     if local[GENERATOR]:
         raise SettingsError(
-            f"keep_local: names generator.{min(local[GENERATOR])}, and multi_discriminator has one generator, which "
-            "every leader needs whole; keep only tensors of the discriminator local"
+            f"keep_local: names generator.{min(local[GENERATOR])}, but multi_discriminator has one generator, which "
+            "every leader needs in full; keep only tensors of the discriminator local"
         )
     if mode.swap_every and local[DISCRIMINATOR]:
         raise SettingsError(
-            "mode.swap_every: passes the discriminator on, and keep_local names it; leave one of the two out"
+            "mode.swap_every: swaps the discriminator, but keep_local keeps it local; remove one of the two"
         )
 
 

@@ -613,4 +613,4 @@ def _check_shared(networks: Mapping[str, nn.Module]) -> None:
         for name, parameter in module.named_parameters():
             first = owners.setdefault(parameter, f"{network}.{name}")
             if parameter.requires_grad and not first.startswith(f"{network}."):
-                raise UsageError(f"{first} and {network}.{name} are one parameter; give each network its own")
+                raise UsageError(f"{first} and {network}.{name} are the same parameter; give each network its own")

@@ -182,7 +182,7 @@ class Loader:
             with TURN:
                 self._batches.read(number, indices)
             cause = found.cause.partition("\n")[0]
-            raise DataError(f"data.num_workers: only in a loader worker, {cause}; {IN_THIS_PROCESS}")
+            raise DataError(f"data.num_workers: a batch fails only in a loader worker ({cause}); {IN_THIS_PROCESS}")
         if found.number != number:
             raise DataError(f"data.num_workers: a batch was lost on its way from a loader worker; {IN_THIS_PROCESS}")
         return found.batch
@@ -203,7 +203,7 @@ class Loader:
                 raise DataError(f"data.num_workers: a loader worker has ended {ended}; if memory is short, lower it")
             if not is_poll or now_s > deadline_s:
                 cause = f"nothing within {TIMEOUT_S} s" if is_poll else cause
-                raise DataError(f"data.num_workers: the loader workers give no batch ({cause}); {IN_THIS_PROCESS}")
+                raise DataError(f"data.num_workers: the loader workers delivered no batch ({cause}); {IN_THIS_PROCESS}")
 
     def _start(self, shard: Shard, number: int) -> Iterator[_Numbered | _Failure]:
         assert self._batches is not None and self._data.num_workers, "there are loader workers"

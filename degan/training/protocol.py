@@ -55,7 +55,7 @@ class ByClass(NamedTuple):
 
 def refuse_steps() -> NoReturn:
     """Refuse access to single steps of a learner that runs whole passes. Raises ValueError."""
-    raise ValueError("a script gives its weights after each train(), and no gradients, batches or learning rate")
+    raise ValueError("a script provides only weights after each train(), not gradients, batches or a learning rate")
 
 
 class Learner:

@@ -101,12 +101,12 @@ def networks_of(model: object) -> dict[str, nn.Module]:
     """The networks of `degan.rounds` by name, without their wrappers. Raises UsageError."""
     given: Mapping[Any, Any] = model if isinstance(model, Mapping) else {CLASSIFIER: model}
     if not given:
-        raise UsageError("model: the dict has no network")
+        raise UsageError("model: the dict is empty; give at least one network")
     for name, network in given.items():
         if not isinstance(network, nn.Module):
             raise UsageError(f"model: expected a torch.nn.Module or a dict of them, found {type(network).__name__}")
         if not isinstance(name, str) or not name.isidentifier():
-            raise UsageError(f"model: the name {name!r} of a network must be a word, such as 'generator'")
+            raise UsageError(f"model: the name {name!r} of a network must be an identifier, such as 'generator'")
     return {name: unwrapped(network) for name, network in given.items()}
 
 
@@ -162,7 +162,7 @@ def _check_usable(name: str, tensor: torch.Tensor) -> None:
     if tensor.layout != torch.strided:
         raise UsageError(f"{name} is a sparse parameter, and only dense ones are shared; make it dense, or freeze it")
     if hasattr(tensor, "device_mesh") or hasattr(tensor, "_fsdp_flattened") or hasattr(tensor, "ds_id"):
-        raise UsageError(f"{name} is sharded over the ranks, and rank 0 needs it whole; use DistributedDataParallel")
+        raise UsageError(f"{name} is sharded over the ranks, and rank 0 needs all of it; use DistributedDataParallel")
 
 
 class ScriptTensors:

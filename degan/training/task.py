@@ -96,7 +96,7 @@ def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, .
     if given is not None:
         loss = counted_once(loss_of(settings, given), given)
         if isinstance(given, nn.Module) and any(one.requires_grad for one in given.parameters()):
-            user_code.warn("the parameters of your loss do not learn; make it a layer of the model, and call it there")
+            user_code.warn("your loss's parameters are not trained; make it a layer of the model, and call it there")
         backward = functools.partial(_backward, given, itertools.count())
         return Task(lambda model, batch: (loss(model, batch),), (TRAIN_LOSS,), backward)
     if isinstance(settings.classifier, MatrixFactorisation):
@@ -201,7 +201,7 @@ def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Ca
 def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
     """Split a batch into inputs and targets. Raises UsageError: it is not such a pair."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
-        why = f"takes (outputs, targets), but a batch is no (inputs, targets); write {name}(model, batch)"
+        why = f"takes (outputs, targets), but a batch is not an (inputs, targets) pair; write {name}(model, batch)"
         raise user_code.refusal(name, given, why)
     return batch[0], batch[1]
 

@@ -227,6 +227,6 @@ def test_a_metrics_seconds_are_those_of_its_own_network_with_the_sampling(plant,
 
 
 def test_a_test_part_of_one_sample_is_refused_in_one_line(plant):
-    with pytest.raises(DataError, match="1 test sample.*; add some") as caught:
+    with pytest.raises(DataError, match="two test samples.* 1;") as caught:
         plant(test=TEST[:1], with_inception=False).measure(FAKE)
     assert "\n" not in str(caught.value)

@@ -191,7 +191,7 @@ def test_other_data_has_another_classifier(cache):
 def test_large_images_and_few_samples(cache):
     source = ImageSource(np.zeros((5, 3, 64, 64), np.uint8), [0, 1, 0, 1, 0], ["a", "b"])
     assert classifiers.obtain(source).features(source.take([0, 1])).shape == (2, 64)
-    with pytest.raises(DataError, match="cannot learn from 1 training samples"):
+    with pytest.raises(DataError, match="two training samples.* 1;"):
         classifiers.obtain(ImageSource(np.zeros((1, 3, 8, 8), np.uint8), [0], ["a"]))
 
 

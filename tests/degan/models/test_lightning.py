@@ -167,7 +167,7 @@ def logs_more(self, batch):
         ({"weight": lambda self: self.current_epoch}, {}, "current_epoch"),
         ({"training_step": logs_more}, {}, "log train_accuracy in validation_step"),
         ({"training_step": lambda self, batch, i: Regression.training_step(self, batch, i)}, {}, "batch index"),
-        ({}, {"optimiser": torch.optim.Adam}, "takes the place of your module's configure_optimizers"),
+        ({}, {"optimiser": torch.optim.Adam}, "overrides your module's configure_optimizers"),
     ],
 )
 def test_what_is_left_out_is_named(methods, parts, named, caplog):

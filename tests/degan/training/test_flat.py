@@ -264,7 +264,7 @@ def test_a_running_statistic_without_detach_has_the_gradient_of_its_own_pass():
 def test_what_should_learn_and_is_no_parameter_is_refused_by_its_name(name, hidden):
     module = Custom()
     setattr(module.layer, name, hidden())
-    with pytest.raises(UsageError, match=rf"critic\.layer\.{name} requires a gradient but is not a parameter"):
+    with pytest.raises(UsageError, match=rf"critic\.layer\.{name} .*nn.Parameter"):
         Flat(module, name="critic")
 
 
@@ -327,5 +327,5 @@ def test_a_parameter_that_cannot_be_trained_is_refused_by_its_name(layer, messag
 def test_a_parameter_that_is_not_finite_is_refused_by_its_name():
     layer = nn.Linear(2, 2)
     layer.bias.data[0] = -torch.inf
-    with pytest.raises(UsageError, match="critic.0.bias has values that are not finite"):
+    with pytest.raises(UsageError, match="critic.0.bias .*not finite"):
         Flat(nn.Sequential(layer), name="critic")

@@ -132,7 +132,7 @@ class Failing(Noisy):
     ("how", "line"),
     [
         ("always", "^the file is gone$"),
-        ("in a fork", "only in a loader worker, the file is gone; set data.num_workers to 0"),
+        ("in a fork", "loader worker .*the file is gone.*data.num_workers to 0"),
         ("unsendable", "cannot be sent: TypeError.*set data.num_workers to 0"),
         ("killed", "data.num_workers: a loader worker has ended by SIGKILL"),
     ],

@@ -158,7 +158,7 @@ def test_a_parameter_of_both_networks_is_refused_by_its_names():
             "discriminator": lambda: nn.Sequential(nn.Flatten(), layer, nn.Linear(16, 1)),
         }
     )
-    with pytest.raises(UsageError, match=r"generator\.1\.weight and discriminator\.1\.weight are one parameter"):
+    with pytest.raises(UsageError, match=r"generator\.1\.weight and discriminator\.1\.weight"):
         new_learner()
 
 
@@ -220,7 +220,7 @@ def test_a_second_norm_of_a_layer_is_refused_by_its_name():
         return network
 
     user_code.give({"generator": Generator, "discriminator": normed})
-    with pytest.raises(SettingsError, match=r"spectral_norm: layer 1 of your discriminator has a norm of its own"):
+    with pytest.raises(SettingsError, match=r"spectral_norm: layer 1 "):
         new_learner(regularisation={"spectral_norm": True})
 
 

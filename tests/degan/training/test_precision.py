@@ -24,5 +24,5 @@ def test_the_workers_own_gpu_is_asked():
     assert has_bfloat16(NEW) and has_bfloat16(torch.device("cpu")) and not has_bfloat16(OLD)
     assert [dtype_of(Optimiser(mixed_precision=True), one) for one in (NEW, OLD)] == [torch.bfloat16, torch.float16]
     assert dtype_of(Optimiser(mixed_precision="float16"), NEW) == torch.float16
-    with pytest.raises(UsageError, match="the GPU cuda:1 has no bfloat16; set it to true or float16"):
+    with pytest.raises(UsageError, match="optimiser.mixed_precision: .*cuda:1"):
         dtype_of(Optimiser(mixed_precision="bfloat16"), OLD)

@@ -253,7 +253,7 @@ class Weighted(nn.Module):
         (lambda recon, x: F.mse_loss(recon, x), ""),
         (lambda m, b: collections.namedtuple("Output", "loss")(tasks.loss(m, b)), ""),
         (lambda m, b: {"loss": tasks.loss(m, b), "logits": INPUTS, "kl": torch.ones(())}, "compute kl as metrics"),
-        (Weighted(), "parameters of your loss do not learn"),
+        (Weighted(), "loss's parameters"),
     ],
 )
 def test_other_spellings_of_a_loss_train_alike_and_name_what_is_left_out(loss, warning, caplog):
@@ -412,8 +412,11 @@ def changing_keys(model, batch):
         ({"metrics": lambda model, batch: 0.5}, "metrics .test_task.py, line .* by name"),
         ({"metrics": lambda model, batch: {"a": batch[0]}}, "metrics .test_task.py, line .* 8 x 4 values"),
         ({"metrics": lambda model, batch: {"a\x1b[2J": 1}}, "printable"),
-        ({"optimiser": lambda _: torch.optim.SGD(OTHER.parameters())}, "optimiser .test_task.py, .* other parameters"),
-        ({"optimiser": torch.optim.SGD(OTHER.parameters())}, "other parameters"),
+        (
+            {"optimiser": lambda _: torch.optim.SGD(OTHER.parameters())},
+            "optimiser .test_task.py, .* trainable parameters",
+        ),
+        ({"optimiser": torch.optim.SGD(OTHER.parameters())}, "optimiser .* instance"),
         ({"optimiser": lambda parameters: None}, "optimiser .test_task.py, line .* returns nothing"),
         ({"model": lambda: nn.LazyLinear(1)}, "weight has no shape yet"),
         ({"dataset": RAGGED}, "cannot be collated.*collate_fn"),
