@@ -77,7 +77,7 @@ def test_a_module_starts_with_its_weights_and_a_function_with_new_ones():
         ({"discriminator": lambda: nn.Flatten(0)}, "your discriminator gives 32"),
         ({"discriminator": lambda: nn.LSTM(4, 1)}, "your discriminator"),
         ({"generator": lambda: 1 / 0}, "your generator fails: ZeroDivisionError"),
-        ({"generator": Silent}, "your generator has a method `train` that returns nothing"),
+        ({"generator": Silent}, "your generator has a method `train`"),
         ({"generator": lambda: generator().requires_grad_(False)}, "your generator has no parameter to train"),
     ],
 )

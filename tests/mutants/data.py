@@ -57,8 +57,8 @@ MUTANTS = (
     Mutant(
         "FID against training samples",
         EVALUATE,
-        "against(standard.reference)",
-        "against(standard.real)",
+        "against(reals.reference)",
+        "against(reals.real)",
         REFERENCE,
     ),
     Mutant(

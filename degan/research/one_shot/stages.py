@@ -281,8 +281,8 @@ class Stages:
         mean = copy.deepcopy(self._teachers[0].network)
         for name, tensor in mean.state_dict().items():
             if tensor.is_floating_point():
-                terms = [share * state[name].double() for share, state in zip(shares, states, strict=True)]
-                tensor.copy_(sum(terms[1:], terms[0]))
+                terms = [share * state[name].cpu().double() for share, state in zip(shares, states, strict=True)]
+                tensor.copy_(sum(terms[1:], terms[0]).to(tensor.dtype))
         return mean.eval()
 
 
