@@ -72,7 +72,7 @@ def test_a_whole_search_without_copies_has_no_remark(tmp_path):
 def test_the_live_page_follows_early_pictures_and_pairs(tmp_path, monkeypatch):
     monkeypatch.setattr(run_cache, "LOOK_S", 0.0)
     folder = make_run(tmp_path / "run")
-    watched = run_cache.Page(folder)
+    watched = run_cache.CachedPage(folder)
     assert not watched.parts()["nearest"].html
     draw(folder / "w1" / NEAREST)
     assert "Worker 1" in watched.parts()["nearest"].html
