@@ -78,7 +78,8 @@ def _training(results: Results) -> Iterator[str]:
         return
 
     mode = settings.mode
-    algorithm = f"the algorithm {mode.__struct_config__.tag}{_values(mode, _main_settings(settings))}"
+    values = "" if settings.is_discriminant else _values(mode, _main_settings(settings))
+    algorithm = f"the algorithm {mode.__struct_config__.tag}{values}"
     duration = many(last, settings.unit)
     if last < settings.run.steps:
         duration += f" of at most {settings.run.steps:,} (early stopping, patience {settings.run.patience})"
@@ -101,7 +102,7 @@ def _training(results: Results) -> Iterator[str]:
 def _main_settings(settings: Experiment) -> list[str]:
     """The settings of FedAvg that a paper states even at their defaults, without those that have no effect."""
     mode = settings.mode
-    if type(mode) is not Federated or settings.has_epsilon or settings.is_discriminant:
+    if type(mode) is not Federated or settings.has_epsilon:
         return []
     length = ["local_time_s"] if mode.local_time_s else [] if settings.is_script else ["local_steps"]
     is_weighted = mode.reduce not in ("median", "trimmed_mean")
@@ -239,3 +240,4 @@ def _software(results: Results) -> Iterator[str]:
         yield f"This report was written with degan {version}."
     if results.study.experiment:
         yield f"The digest of the settings and the code is {results.study.experiment}."
+    yield "The file experiment.yaml has all settings."
