@@ -1,6 +1,6 @@
-"""The one table of commands: `degan X` and `python -m launch X` are the same command.
+"""The table of commands: `degan X` and `python -m launch X` are the same command.
 
-The module of a command is imported when the command runs, so the list and the help load no torch.
+A command's module is imported only when it runs, so the list and the help load no torch.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class Command(NamedTuple):
     """A command.
 
     Attributes:
-        target: `module` for one that `python -m module` runs too; its `main` gets the words. Or `module:function`; the
-            function gets the options by their names, and `log` and `command_line` where it has such parameters.
+        target: `module` for one that `python -m module` runs too; its `main` gets the arguments. Or `module:function`,
+            which gets the options by name, and `log` and `command_line` if it has such parameters.
         summary: its line in the list of commands.
-        add_options: gives its options to a parser; None where only the module knows them.
+        add_options: adds its options to a parser; None if the module parses them itself.
     """
 
     target: str
@@ -102,21 +102,21 @@ EXAMPLES = """examples:
   python -m launch sweep smoke --grid mode.parts=1,4 --grid seed=1..3
 
 python -m launch COMMAND --help says more."""
-# By optional package, the extra of degan that has it.
+# For each optional package, the extra of degan that installs it.
 EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "demo"}
 # The values of these options begin with a dash, which argparse takes for another option.
 OPTIONS_OF_OTHERS = ("--sbatch", "--with")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a command line; returns the exit code, which is 2 with one line where a person has to fix something."""
+    """Run a command line; returns the exit code, which is 2, after a one-line error, for a user's mistake."""
     if argv and argv[0] in COMMANDS:
         return console.run("error", lambda: _run(argv[0], argv[1:]))
     return console.run("degan", lambda: _without_command(argv))
 
 
 def parsers() -> tuple[argparse.ArgumentParser, Mapping[str, argparse.ArgumentParser]]:
-    """The parser of a whole command line, and by name that of each command with `add_options`."""
+    """The top-level parser, and by name the parser of each command that has `add_options`."""
     whole = console.Parser(prog="python -m launch", add_help=False, allow_abbrev=False)
     whole.add_argument("-h", "--help", action="store_true")
     whole.add_argument("--version", action="store_true")
@@ -195,7 +195,7 @@ def function_of(name: str) -> Callable[..., int]:
 
 
 def _joined(words: Sequence[str]) -> list[str]:
-    """The words with `--sbatch --time=8:00:00` as one."""
+    """The arguments, with pairs such as `--sbatch --time=8:00:00` joined by `=`."""
     joined: list[str] = []
     for word in words:
         if joined and joined[-1] in OPTIONS_OF_OTHERS:

@@ -2,9 +2,9 @@
 
     python -m launch.batch RUN [--code FILE | --script FILE]      once for each worker, by srun, for example
 
-Each task starts a Redis on a free port, whose files are on the node itself, and writes the address into RUN/nodes. When
-all are there, it knows the settings with all addresses, and runs its worker. The exit code is that of the worker, or 75
-where it has ended on request before its last step: the job should go on.
+Each task starts a Redis on a free port, with its files on the node's local disk, and writes the address into RUN/nodes.
+Once all addresses are there, it runs its worker. The exit code is the worker's, or 75 if the worker was stopped before
+its last step, so that the job is requeued.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from launch.local import servers
 JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
 UNFINISHED = 75
 MEET_S, PART_S, POLL_S = 600.0, 120.0, 0.2
-# All tasks get these, so they mean the end of all workers, after the same step. Slurm sends them to this process alone
-# where it tracks processes by cgroups; elsewhere to the worker, too, which would leave at a step of its own.
+# All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
+# processes by cgroups. Otherwise it signals the worker too, which would then stop at a step of its own.
 TOGETHER = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 # A script would take the job's other tasks for its own ranks. Lightning leaves a job of this name alone.
 ONE_TASK = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
@@ -53,7 +53,7 @@ def _run(run: Path, words: list[str]) -> int:
         signal.signal(one, _leave)
     settings = degan.settings.load(run / JOB)
     number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
-    # A job that is started again has new addresses.
+    # A requeued job has new addresses.
     meeting = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
     meeting.mkdir(parents=True, exist_ok=True)
     home = Path(tempfile.mkdtemp(prefix="degan-"))
@@ -72,7 +72,7 @@ def _run(run: Path, words: list[str]) -> int:
         # The others may still read from this node's Redis.
         (meeting / f"{number}.ended").touch()
         _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)
-        # A worker that is still starting does not listen to the signal, and has nothing to save.
+        # A worker that is still starting has no handler for the signal, and has nothing to save.
         has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
             run, settings.run.steps
         )
@@ -96,7 +96,7 @@ def _leave(number: int, frame: FrameType | None) -> None:
 
 
 def _meet(meeting: Path, number: int, workers: int, url: str) -> list[str]:
-    """Tell this node's address, and wait for the others'."""
+    """Publish this node's address, and wait for the others'."""
     write_whole(meeting / str(number), url, mode=PRIVATE)
     files = [meeting / str(other) for other in range(workers)]
     if missing := _await(files, MEET_S):
@@ -105,7 +105,7 @@ def _meet(meeting: Path, number: int, workers: int, url: str) -> list[str]:
 
 
 def _await(files: list[Path], timeout_s: float) -> list[Path]:
-    """Wait until all of the files are there; returns those that are missing after the time."""
+    """Wait until all files exist; returns those that are still missing at the timeout."""
     deadline = time.monotonic() + timeout_s
     while missing := [file for file in files if not file.exists()]:
         if time.monotonic() > deadline:

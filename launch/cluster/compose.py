@@ -1,4 +1,4 @@
-"""`python -m launch compose FILE`: a folder from which Docker Compose runs the workers, each with a Redis of its own.
+"""`python -m launch compose FILE`: a folder from which Docker Compose runs the workers, each with its own Redis.
 
     compose.yaml      the services
     Dockerfile        an image with degan; its packages are in degan.tar.gz
@@ -27,7 +27,7 @@ from launch.cluster import manifests
 from launch.hosts.nodes import new_password, plain_conf
 from launch.local.plan import experiment_of
 
-# The image's own user where root writes the folder.
+# The image's own user, used if root writes the folder.
 USER = "1000:1000"
 
 
@@ -44,11 +44,11 @@ def run(
 
     Args:
         mounts: `/HOST/PATH:/PATH`, folders of the host for the workers to read.
-        gpus: of each worker.
-        code: a file of own networks and data.
+        gpus: per worker.
+        code: a file with custom networks and data.
 
     Raises:
-        UsageError: a value is none, or the folder is there already.
+        UsageError: a value is invalid, or the folder already exists.
     """
     manifests.check_gpus(gpus)
     experiment = experiment_of(file, workers, overrides, code)
@@ -82,7 +82,7 @@ def files(
     user: str = USER,
     code: str | None = None,
 ) -> dict[str, str]:
-    """The texts of the folder, by name."""
+    """The content of the folder's files, by name."""
     urls = [f"redis://:{password}@redis-{number}:{manifests.PORT}" for number in range(experiment.places)]
     user_code = code_option.parcel(code, experiment)
     for_workers = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls)), **user_code.files}

@@ -1,7 +1,7 @@
 """`python -m launch grid5000 FILE --cluster NAME`: a program that reserves nodes with EnOSlib, and runs on them.
 
-The program is for a frontend of Grid'5000, where the home folder is that of the nodes, too. It calls `launch hosts`, so
-a run that is not finished when the reservation ends is saved and copied before.
+The program runs on a Grid'5000 frontend, which shares its home folder with the nodes. It calls `launch hosts`, so an
+unfinished run is saved and copied before the reservation ends.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def run(
         network: an emulated network between the nodes, `DELAY,RATE` such as `10ms,100mbit`; "" for none.
 
     Raises:
-        UsageError: a value is none, or the file is there already.
+        UsageError: a value is invalid, or the file already exists.
     """
     file = degan.settings.file_for(file, os.environ, code)
     experiment = experiment_of(file, workers, overrides, code)
@@ -63,7 +63,7 @@ def run(
 def program(
     experiment: degan.settings.Experiment, words: Sequence[str], cluster: str, walltime: str, network: str = ""
 ) -> str:
-    """The text of the program; `words` are those of `launch hosts`."""
+    """The text of the program; `words` are the arguments of `launch hosts`."""
     delay, _, rate = network.partition(",")
     return manifests.render(
         "grid5000.py",

@@ -1,4 +1,4 @@
-"""`python -m launch kubernetes FILE --image I`: the manifests of a run, a pod for each worker with a Redis beside it.
+"""`python -m launch kubernetes FILE --image I`: the manifests of a run, one pod for each worker, with a Redis sidecar.
 
 `launch/cluster/templates/kubernetes.yaml.j2` has the objects.
 """
@@ -36,13 +36,13 @@ def run(
     """Write the manifests into a new file; returns the exit code.
 
     Args:
-        image: with degan.
-        mounts: `CLAIM:/PATH`, a persistent volume claim and its place; one at /runs keeps the run folders.
-        gpus: of each worker.
-        code: a file of own networks and data.
+        image: a container image with degan.
+        mounts: `CLAIM:/PATH`, a persistent volume claim and its mount path; one at /runs keeps the run folders.
+        gpus: per worker.
+        code: a file with custom networks and data.
 
     Raises:
-        UsageError: the name cannot be that of an object, a value is none, or the file is there already.
+        UsageError: the name is invalid for a Kubernetes object, a value is invalid, or the file already exists.
     """
     manifests.check_gpus(gpus)
     experiment = experiment_of(file, workers, overrides, code)
@@ -72,7 +72,7 @@ def text_of(
     gpus: int = 0,
     code: str | None = None,
 ) -> str:
-    """The manifests of a run; `claims` are by the paths at which they are mounted."""
+    """The manifests of a run; `claims` maps mount paths to claims."""
     name = experiment.name
     urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
     settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_S)

@@ -1,11 +1,10 @@
-"""Files for other systems, from the templates in `launch/cluster/templates`, and what the commands that write them
-check.
+"""Renders the templates in `launch/cluster/templates`, and has the checks that the cluster commands share.
 
-| filter of a template | gives |
+| template filter | result |
 | --- | --- |
-| `quoted` | one word of a shell |
-| `scalar` | a text in YAML, on one line |
-| `block(indent)` | the content of a file in YAML, line by line where YAML allows that |
+| `quoted` | one shell word |
+| `scalar` | a YAML string on one line |
+| `block(indent)` | a file's content as a YAML literal block, if YAML allows that |
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ from degan.errors import UsageError
 from degan.utils.atomic import write_whole
 from degan.utils.command_names import as_called
 
-# Of the Redis in each container.
+# The port of the Redis in each container.
 PORT = 6379
-# Texts that every reader of YAML takes for texts, unless they are one of `_WORDS_OF_YAML`.
+# Strings that every YAML parser reads as strings without quotes, unless they are one of `_WORDS_OF_YAML`.
 _PLAIN = re.compile(r"(?:[A-Za-z/]|\./|--)[\w./@:-]*\w", re.ASCII)
 _WORDS_OF_YAML = ("yes", "no", "on", "off", "true", "false", "null")
 
@@ -43,14 +42,14 @@ def render(template: str, **values: object) -> str:
 
 
 def scalar(text: str) -> str:
-    """A text as YAML on one line; in quotes where it could be read as something else."""
+    """A string as YAML on one line, quoted if it could be read as another type."""
     if _PLAIN.fullmatch(text) and text.lower() not in _WORDS_OF_YAML:
         return text
     return yaml.safe_dump(text, default_style='"', width=math.inf).rstrip("\n")
 
 
 def block(text: str, indent: int) -> str:
-    """The content of a file as a literal block of YAML; as a `scalar` where a block would change the content."""
+    """The content of a file as a literal block of YAML; as a `scalar` if a block would change the content."""
     *lines, rest = text.split("\n")
     has_plain_ends = not rest and text[:1].strip() and lines[-1].strip()
     if not has_plain_ends or not all(line.isprintable() for line in lines):
@@ -59,13 +58,13 @@ def block(text: str, indent: int) -> str:
 
 
 def check_gpus(gpus: int) -> None:
-    """Refuse a `--gpus` below 0. Raises UsageError."""
+    """Raises UsageError: `--gpus` is negative."""
     if gpus < 0:
         raise UsageError(f"--gpus {gpus}: expected a number of GPUs for each worker, 0 or more")
 
 
 def write_new(path: Path, text: str, mode: int | None = None) -> None:
-    """Write the file of an `--out`, as `write_whole` does. Raises UsageError: it is there, or cannot be written."""
+    """Write the file of `--out` atomically. Raises UsageError: it exists, or cannot be written."""
     try:
         write_whole(path, text, mode=mode, may_replace=False)
     except FileExistsError:

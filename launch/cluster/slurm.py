@@ -1,4 +1,4 @@
-"""`python -m launch slurm FILE`: a run as a job of Slurm, which stops in time, is queued again, and goes on."""
+"""`python -m launch slurm FILE`: a run as a Slurm job that saves before its time limit, and is requeued."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def run(
     is_awaited: bool = False,
     resume: bool = False,
 ) -> int:
-    """Write the job, and submit it where asked; returns the exit code.
+    """Write the job, and submit it if asked; returns the exit code.
 
     Args:
         out: the run folder, on a file system that the nodes share.
         sbatch: more options of sbatch, such as `--partition=gpu --time=8:00:00`.
-        code: a file of own networks and data.
-        is_awaited: return when the job has left the queue, with 1 where the run is not finished then.
+        code: a file with custom networks and data.
+        is_awaited: return when the job has left the queue, with 1 if the run is unfinished.
         resume: submit the job that is in the folder again.
 
     Raises:
-        UsageError: the folder has a run already, or Slurm is not there or refuses the job.
+        UsageError: the folder has a run already, or Slurm is missing or refuses the job.
     """
     experiment = experiment_of(file, workers, overrides, code)
     folder = run_folder(out, experiment.name).absolute()
@@ -108,12 +108,12 @@ def script_of(
 
 
 def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:
-    """Submit a job, and wait for it where asked. Raises UsageError."""
+    """Submit a job, and wait for it if asked. Raises UsageError."""
     ended = processes.run(["sbatch", "--parsable", str(script)])
     if ended.code:
         raise UsageError(f"sbatch refuses {script}: {' '.join(ended.errors.split()) or ended.code}")
     job = ended.output.strip().partition(";")[0]
-    # The tasks will meet there.
+    # The tasks exchange their addresses there.
     (folder / batch.NODES / f"{job}-0").mkdir(parents=True, exist_ok=True)
     log.show(f"submitted as job {job}; its output is {folder / OUTPUT}")
     return _wait(job, folder, log) if is_awaited else 0
@@ -145,6 +145,6 @@ def _queued_job(folder: Path) -> str | None:
 
 
 def _is_queued(job: str) -> bool:
-    """Whether Slurm still has a job, running or waiting; True where it does not answer."""
+    """Whether Slurm still has a job, running or waiting; True if it does not answer."""
     said = processes.run(["squeue", "--noheader", "--jobs", job])
     return bool(said.output.strip()) or said.code != 0 and "Invalid job id" not in said.errors

@@ -1,1 +1,1 @@
-"""A study of several sites over one relay: `relay`, `invite` and `join`."""
+"""A study of several sites over one relay: invitations, the queue of experiments, and the sites' commands."""

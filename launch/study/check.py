@@ -18,15 +18,15 @@ from peers.errors import SetupError
 def run(
     experiment: Experiment, worker: int, changed: Sequence[str], unread: str, dry_run: Callable[[], int], log: Log
 ) -> int:
-    """Make all checks, also after one has failed; returns 0.
+    """Run all checks, also after one has failed; returns 0.
 
     Args:
-        changed: the shared settings in which the site departs from its invitation.
-        unread: what the site has to do before the study's code may run; empty where it may.
+        changed: the shared settings in which the site differs from its invitation.
+        unread: what the site has to do before the study's code may run; empty if it may.
         dry_run: reads the data and builds the networks, prints what it finds, and returns an exit code.
 
     Raises:
-        UsageError: names all that has failed.
+        UsageError: lists every failed check.
     """
     failures = [f"--set changes {', '.join(changed)}, on which all sites must agree; leave it out"] if changed else []
     try:
@@ -45,7 +45,7 @@ def run(
 
 
 def _reach_relay(experiment: Experiment, worker: int) -> str:
-    """A line that names the route. Raises SetupError: the relay does not let this site in."""
+    """A line that names the route. Raises SetupError: the relay is unreachable, or refuses the login."""
     assert isinstance(experiment.peers, list), "an invitation names a relay"
     url = RedisUrl.of(experiment.peers[worker])
     disconnect(connect(url.far, 0.0, access=access_of(experiment, worker)[0]))

@@ -1,10 +1,8 @@
-"""`python -m launch.study.finish_marks`, beside a relay and in its folder: the sites' marks of a finished study survive
-it.
+"""`python -m launch.study.finish_marks` runs in a relay's folder, and saves what must survive a restart of the relay.
 
-Without them, late sites at a restarted relay could not know that the study is over, and would train a second model.
-A mark is an encrypted digest of the settings (`degan.runtime.final_model`). The sites' encrypted reports for the leader
-(`degan.worker.site_report`) are kept in the same way. So is the encrypted queue (`launch.study.relay_queue`). Nothing
-else of the relay goes to its disk.
+That is the sites' marks (`degan.runtime.final_model`), their reports (`degan.worker.site_report`) and the queue
+(`launch.study.relay_queue`), all encrypted. Nothing else is written to the relay's disk. Without the marks, late sites
+at a restarted relay could not know that an experiment is over, and would train a second model.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ USER = "marks"
 PATTERN = "degan:*:finished"
 RIGHTS = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
-# A relay that has not answered for so long is reported.
+# A relay that has not answered for this long is reported.
 PATIENCE_S = 30.0
 
 
@@ -55,7 +53,7 @@ class Keeper:
             self._saved = msgspec.json.decode(file.read_bytes(), type=dict[str, bytes])
 
     def turn(self) -> None:
-        """One look. Raises redis.RedisError, OSError."""
+        """Poll once. Raises redis.RedisError, OSError."""
         if not self._is_restored:
             for key, mark in self._saved.items():
                 self._client.set(key, mark, nx=True)
@@ -123,7 +121,7 @@ class QueueKeeper:
 
 
 def main() -> None:
-    """Keep the marks until the relay ends, which ends this process too."""
+    """Run until the relay ends, which ends this process too."""
     login = msgspec.json.decode(Path(LOGIN).read_bytes(), type=Login)
     # The argument is the port of `degan relay --port`.
     url = re.sub(r":\d+(?=/|$)", f":{sys.argv[1]}", login.url) if any(sys.argv[1:]) else login.url

@@ -1,6 +1,6 @@
 """An invitation to a study: one text file with the experiment and the secrets of one seat.
 
-It survives an e-mail: line ends, spaces, quotes and text around it do not matter, and a part that is cut off shows.
+It survives e-mail: line ends, spaces, quote marks and surrounding text are ignored, and a checksum detects truncation.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ class Invitation(msgspec.Struct, frozen=True):
     Attributes:
         study: the name of the experiment.
         site, worker: the name and the number of the seat.
-        until: the end (seconds since 1970).
+        until: when it expires, in seconds since 1970.
         settings: the experiment as YAML.
         files: by name, the secrets of `degan.settings.security`.
-        version: of the degan that has made it.
-        identity: of the study; empty for a study that was made before studies had one.
-        code: the study's custom code; None where it has none, or the leader has not named it.
-        weights_sha256: of the file of `init_from`, which a site gets apart from the invitation; empty for none.
-        organiser_key: the public key that verifies submitted experiments; empty before degan 0.3.
+        version: of the degan that wrote it.
+        identity: of the study; empty for a study that predates identities.
+        code: the study's custom code; None if it has none, or the organiser has not attached it.
+        weights_sha256: of the file of `init_from`, which is sent separately; empty for none.
+        organiser_key: the public key that verifies submitted experiments; empty in older invitations.
     """
 
     study: str
@@ -84,7 +84,7 @@ class Invitation(msgspec.Struct, frozen=True):
         return inputs_digest(self.code, self.weights_sha256, batch_size)
 
     def text(self) -> str:
-        """The file, for `read`."""
+        """The content of the file that `read` parses."""
         packed = zlib.compress(json.dumps(msgspec.to_builtins(self)).encode(), 9)
         said = base64.b64encode(hashlib.sha256(packed).digest() + packed).decode()
         day = time.strftime("%Y-%m-%d", time.gmtime(self.until))
@@ -101,14 +101,14 @@ def parsed(settings: str) -> Any:
 
 
 def inputs_digest(code: Code | None, weights: str, batch_size: int | None) -> str:
-    """A digest of what decides a study's result, and is not among the settings that all sites compare."""
+    """A digest of the inputs that decide a study's result besides the settings that all sites compare."""
     return provenance.digest_of(
         [list(code.digests.values()) if code else [], code.names if code else "", weights, batch_size]
     )
 
 
 def stored_identity(ca: str) -> str:
-    """The identity of a study that was made before studies had one, from the certificate of its CA."""
+    """The identity of a study that predates identities, derived from its CA certificate."""
     return STORED_STUDY + hashlib.sha256(ca.encode()).hexdigest()[:16]
 
 
@@ -134,7 +134,7 @@ def read(path: Path) -> Invitation:
     """Read an invitation.
 
     Raises:
-        UsageError: the file cannot be read, others can read it, it is damaged, or its time is over.
+        UsageError: the file cannot be read, others can read it, it is damaged, or it has expired.
     """
     said = text.read(path, str(path), MOST_BYTES)
     # A mail program may have changed the spaces.
@@ -147,7 +147,7 @@ def read(path: Path) -> Invitation:
     inner, end, _ = rest.partition(END)
     packed = b""
     try:
-        # An answered or forwarded mail has a mark before each line.
+        # A reply or a forwarded mail has a quote mark before each line.
         whole = base64.b64decode(re.sub(r"[^A-Za-z0-9+/=]", "", inner), validate=True)
         digest, packed = whole[:DIGEST], whole[DIGEST:]
         if not end or hashlib.sha256(packed).digest() != digest:
@@ -163,12 +163,12 @@ def read(path: Path) -> Invitation:
 
 
 def study_of(settings: Path) -> str | None:
-    """The identity of the study in a site's experiment file; None where it names none, or cannot be read."""
+    """The identity of the study in a site's experiment file; None if it has none, or cannot be read."""
     return stored_setting(settings, "security", "study")
 
 
 def stored_setting(settings: Path, block: str, key: str) -> str | None:
-    """One value of an experiment file, which need not be loaded for that; None as for `study_of`."""
+    """One value of an experiment file, without validating the file; None if it is missing or unreadable."""
     try:
         return str(parse(text.read(settings, str(settings), MOST_BYTES))[block][key] or "") or None
     except (UsageError, KeyError, TypeError):
@@ -176,7 +176,7 @@ def stored_setting(settings: Path, block: str, key: str) -> str | None:
 
 
 def check_valid(invitation: Invitation, path: Path) -> None:
-    """Refuse an invitation whose time is over. Raises UsageError."""
+    """Raises UsageError: the invitation has expired."""
     if time.time() >= invitation.until:
         day = time.strftime("%Y-%m-%d", time.gmtime(invitation.until))
         raise UsageError(f"{path}: this invitation expired on {day}; ask for a new one (or correct this clock)")

@@ -1,4 +1,4 @@
-"""`invite`: the leader of a study lets a site in, or locks it out."""
+"""`degan invite`: the organiser of a study writes a site's invitation, or withdraws it."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def invite(
     """Write the invitation of a site.
 
     Args:
-        site: the name of its seat, or the number where the seats have no names.
+        site: the name of its seat, or the number if the seats have no names.
         out: the file; None for one with the name of the site.
         study: the folder of the study; None for the one beside the experiment.
         days: how long the invitation is valid.
@@ -162,14 +162,14 @@ def _write_invitation(
 
 
 def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
-    """Lock the seat of a site: its connections end at once, and the others go on without it after its lease.
+    """Lock a site out: its connections close at once, and the others continue once its lease has expired.
 
     Raises:
         UsageError: there is no such site, or the relay does not answer.
     """
     experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
-    # A site that has been taken off the list of seats is still known by its password.
+    # A site that has been removed from the seats is still known by its password.
     is_known = site in passwords and site not in (KEEPERS, MARKS)
     passwords.pop(site if is_known else seats_of(experiment)[_seat(experiment, site)], None)
     if has_new_key:

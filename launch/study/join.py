@@ -1,4 +1,4 @@
-"""`join`: one command for a site with an invitation. It says what will leave the site, and trains with the others."""
+"""`degan join`: a site lists what it will send, and trains the experiment of its invitation with the other sites."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from launch.interrupts import handling
 from launch.local import pages
 from launch.study import check, invitation, seat, study_code
 
-# Signals within this time are one request that has come on several ways.
+# Signals within this time count as one request that was delivered by several routes.
 SAME_REQUEST_S = 1.0
-# The values of `bus.on_isolation`, by how long a site trains alone with them.
+# The values of `bus.on_isolation`, ordered by how long they let a site train alone.
 ALONE = ("wait", "stop", "go_on")
 
 
@@ -55,12 +55,12 @@ def run(
     """Take the seat of an invitation; returns the exit code of the worker.
 
     Args:
-        root: the folder with the site's own data; None where the experiment needs none.
+        root: the folder with the site's own data; None if the experiment needs none.
         out: the run folder; None for one with the names of the study and the site.
         overrides: more settings of this site, as `a.b=c`.
-        code: the file with the networks or the data, where the experiment needs one.
+        code: the file with the networks or the data, if the experiment needs one.
         is_check: only check that the site could take part.
-        init_from: the study's initial weights, where it has some.
+        init_from: the study's initial weights, if it has any.
         labels: the site's names of classes, as `SPELLING=CLASS`.
         script_words: this site's arguments of the study's script, which follow the study's own.
         page: a file for the page of the site's approver.
@@ -148,7 +148,7 @@ def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
 
 
 def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
-    """The site's `--code`; and, where it is the study's and must not run yet, what the site has to do first.
+    """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
         UsageError: the site has named other code than the study's.
@@ -178,7 +178,7 @@ def _describe_script(code: study_code.Code, experiment: Experiment, own_words: S
 
 
 def _weights(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
-    """The setting for the study's initial weights. Raises UsageError: they are missing, or others."""
+    """The override for the study's initial weights. Raises UsageError: they are missing, or have another digest."""
     for key, _, value in (one.partition("=") for one in overrides):
         if key.strip() == "init_from" and given is None:
             given = str(degan.settings.parse(value))
@@ -201,7 +201,7 @@ def _weights(invited: invitation.Invitation, given: str | None, overrides: Seque
 
 
 def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
-    """The experiment without the site's own settings; None where it is incomplete without them."""
+    """The experiment without the site's own settings; None if it is incomplete without them."""
     try:
         return degan.settings.load(settings, given, code=code)
     except UsageError:
@@ -209,7 +209,7 @@ def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Exper
 
 
 def _changed(experiment: Experiment, as_invited: Experiment) -> list[str]:
-    """The settings on which all sites must agree, and in which this one departs from its invitation."""
+    """The settings on which all sites must agree, and in which this site differs from its invitation."""
     invited = degan.settings.between_workers(as_invited)
     return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
 
@@ -234,7 +234,7 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
 
 
 def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
-    """The override that restores the study's `bus.on_isolation`, where the site's would let it train alone longer.
+    """The override that restores the study's `bus.on_isolation`, if the site's would let it train alone longer.
 
     This is no error, because a site that never loses its peers trains the same with either value.
     """
@@ -249,12 +249,12 @@ def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log:
 
 
 def _bus_of(invited: invitation.Invitation) -> Bus:
-    """The study's block `bus`, which is complete also where other settings need the site's."""
+    """The study's block `bus`, which is valid even if other blocks need the site's settings."""
     return msgspec.convert(degan.settings.parse(invited.settings).get("bus", {}), Bus)
 
 
 def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:
-    """A checkpoint names neither its code nor its initial weights. Raises UsageError: a result of other ones."""
+    """A checkpoint records neither code nor initial weights. Raises UsageError: the folder's result had others."""
     steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
     if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
         return
@@ -267,14 +267,14 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
     found = invitation.study_of(folder / FILE)
-    # A site's folder from before studies had an identity names none.
+    # A site's folder that predates identities has none.
     is_older = found is None and not invited.identity
     if (folder / FILE).exists() and found != invited.study_identity and not is_older:
         raise UsageError(f"{folder} holds a run of another study than this invitation's; choose another --out")
 
 
 def _keep_seat(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
-    """Let a site's checkpoints follow its seat, whose number changes when a seat before it is given up."""
+    """Rename a site's worker folder if its number has changed, as it does when an earlier seat is removed."""
     own = folder / f"w{invited.worker}"
     if own.exists() or not (folder / FILE).exists():
         return
@@ -287,19 +287,19 @@ def _keep_seat(folder: Path, invited: invitation.Invitation, code: str | None) -
 def _wait(
     command: list[str], until: float, changed: Sequence[str] = (), tend: Callable[[], None] = lambda: None
 ) -> int:
-    """Run a worker in the foreground; a signal to this process is for the worker.
+    """Run a worker in the foreground; signals to this process are forwarded to it.
 
     Args:
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
         changed: the result of `_changed`.
-        tend: called again and again while the worker runs.
+        tend: called repeatedly while the worker runs.
     """
     environment = {**processes.environment_for_degan(), INVITED: " ".join(changed)}
     child = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=environment, stdin=None)
     asked_s: list[float] = []
 
     def pass_on(number: int) -> None:
-        # A terminal, `timeout` and systemd signal the worker too, which a second signal would end without a save.
+        # A terminal, `timeout` and systemd signal the worker too, and a second signal would end it without saving.
         # SIGUSR2 asks a site to leave, and never counts as a second signal.
         asked_s.append(time.monotonic())
         is_repeated = asked_s[-1] - asked_s[0] > SAME_REQUEST_S

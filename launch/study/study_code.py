@@ -1,7 +1,7 @@
-"""The custom code of a study: the leader puts it into each invitation, and a site reads it before it runs.
+"""The custom code of a study: the organiser attaches it, and a site reads it before it runs.
 
-Nothing here imports or executes the code. A site runs it only after it has named a copy with `--code`, or
-with `--script` where it is a training script.
+Nothing here imports or executes the code. `degan join` runs it only once the site has named a copy with `--code` or
+`--script`, and a service only once its operator has approved it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from degan.settings import code_option
 from degan.utils.atomic import whole_folder
 from degan.utils.logs import Log
 
-# A longer file is not printed; the site reads its copy.
+# Longer files are truncated on the screen; the site reads its copy.
 MOST_LINES = 400
 
 
@@ -27,7 +27,7 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         files: their content by name, the main file first.
-        names: the list after the file's name, as in `:generator=G`, or the mark of a script; mostly empty.
+        names: the list after the file's name, as in `:generator=G`, or the suffix of a script; usually empty.
         arguments: of a script, as the organiser has given them after `--`.
     """
 
@@ -50,7 +50,7 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def option(self) -> str:
-        """By which a site names its copy."""
+        """The option with which a site names its copy."""
         return "--script" if self.is_script else "--code"
 
     @property
@@ -65,7 +65,7 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
         """Write the files into a folder of their own in `parent`; returns the `--code` for them.
 
         Raises:
-            UsageError: the folder is there with other content.
+            UsageError: the folder exists with other content.
         """
         folder = parent / f"{prefix}-{hashlib.sha256(msgspec.json.encode(self.files)).hexdigest()[:8]}"
         if not folder.exists():
@@ -79,13 +79,13 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def verified(code: Code, given: str, prefix: str) -> str:
-    """The `--code` for the worker, where the site has named a copy of the study's code.
+    """The `--code` for the worker, if the site has named a copy of the study's code.
 
     Args:
-        prefix: of a folder for the original, which replaces a copy with other line ends: all sites compare its digest.
+        prefix: of a folder for the original. It replaces a copy with other line ends, because sites compare digests.
 
     Raises:
-        UsageError: the site's files are others.
+        UsageError: the site's files differ.
     """
     file = code_option.parted(given)[0]
     found = Code.of(file)

@@ -1,16 +1,16 @@
-"""The folder of a study, which its leader keeps: the secrets, and the users of the relay that follow from them.
+"""The organiser's folder of a study: its secrets, and the relay's users that are derived from them.
 
-| in the folder of the study | what |
+| in the study's folder | content |
 | --- | --- |
-| relay/ | all that the Redis needs; copy it to another machine, and start it there |
-| ca.crt, ca.key, run.key | make and read invitations; who has run.key reads what the sites send |
-| passwords.json | of each site by its name, and of the keeper, who lets sites in and out |
+| relay/ | all that Redis needs; it can be copied to another machine |
+| ca.crt, ca.key, run.key | for invitations; run.key decrypts what the sites send |
+| passwords.json | of each site by its name, and of the organiser's Redis user, which manages the other users |
 | code.json, weights.sha256 | the code and the digest of the initial weights, as the newest invitation has them |
 | inputs.json | the same for each `name` under which sites were invited |
 | organiser.key, queue/ | the submitted experiments; see `launch.study.queue_folder` |
-| identity | tells this study from another of the same name; a study of an earlier version has none |
+| identity | distinguishes this study from another of the same name; older studies have none |
 
-The relay has no run key, so whoever owns its machine sees sizes, numbers and leases.
+The relay has no run key, so the owner of its machine sees only key names, sizes and times.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from peers.errors import SetupError
 PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 KEEPER = "keeper"
-# The names of its password and of that of `launch.study.finish_marks`, which no seat can have.
+# The keys of the organiser's and of `launch.study.finish_marks`'s password. No seat can have these names.
 KEEPERS, MARKS = "(keeper)", "(marks)"
-# Of the relay's own certificate and of the CA; an invitation ends earlier.
+# The validity of the CA and of the relay's certificate; invitations expire earlier.
 DAYS = 3650
 NOBODY_IS_IN = "all invitations are void, and the leader reads with the login of a site; invite one"
 
@@ -69,14 +69,14 @@ def folder_of(file: str, out: str | None) -> Path:
 
 
 class Inputs(msgspec.Struct, frozen=True):
-    """What an experiment has beside its settings: its code, and the SHA-256 of its initial weights."""
+    """An experiment's inputs besides its settings: its code, and the SHA-256 of its initial weights."""
 
     code: Code | None = None
     weights: str = ""
 
 
 def inputs_of(folder: Path, file: str) -> Inputs:
-    """What earlier commands have named for the experiment of a file; for a new name, the newest of all.
+    """The inputs that earlier commands stored for this file's `name`; for a new name, the most recent ones.
 
     Raises:
         UsageError: a file of the folder is damaged.
@@ -95,7 +95,7 @@ def _newest_inputs(folder: Path) -> Inputs:
 
 
 def _inputs_by_name(folder: Path) -> dict[str, Inputs]:
-    """All names that the relay serves. A folder of an earlier version has its one name in the relay's users."""
+    """The inputs of each name that the relay serves. An older folder has its one name only in the relay's ACL."""
     with using(folder):
         if (folder / INPUTS).exists():
             return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, Inputs])
@@ -105,7 +105,7 @@ def _inputs_by_name(folder: Path) -> dict[str, Inputs]:
 
 
 def store_inputs(folder: Path, name: str, code: Code | None, weights: str | None, log: Log) -> None:
-    """Keep an experiment's inputs for all later commands; the weights stay where they are None. Raises UsageError."""
+    """Store an experiment's inputs for later commands; `weights=None` keeps the stored digest. Raises UsageError."""
     by_name = _inputs_by_name(folder)
     before = by_name.get(name)
     known = before or _newest_inputs(folder)
@@ -132,7 +132,7 @@ def digests(inputs: Inputs) -> dict[str, str]:
 
 
 def as_leader(file: str) -> Experiment | None:
-    """The experiment as the sites have it; None where no study's folder is beside the file. Raises UsageError."""
+    """The experiment as the sites have it; None if no study's folder is beside the file. Raises UsageError."""
     folder = folder_of(file, None) if Path(file).is_file() else None
     if folder is None or not (folder / PASSWORDS).is_file():
         return None
@@ -151,7 +151,7 @@ def identity_of(folder: Path) -> str:
 
 
 def load(file: str, code: Code | None, overrides: Sequence[str] = ()) -> Experiment:
-    """The experiment of a study; its code is read, and not run. Raises UsageError: it has no relay with TLS."""
+    """The experiment of a study; its code is parsed, not run. Raises UsageError: it has no relay with TLS."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         overrides = [*([script.arguments_override(code.arguments)] if code and code.arguments else []), *overrides]
         experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
@@ -170,7 +170,7 @@ def load(file: str, code: Code | None, overrides: Sequence[str] = ()) -> Experim
 
 
 def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
-    """The default split is for one dataset, which is rarely what a study of sites with folders has."""
+    """The default split divides one common dataset, which sites with their own folders rarely have."""
     if experiment.data.name == "folder" and experiment.deals_samples:
         log.warn(
             "warning: data.split divides one dataset, so all sites need the same images; if each has its own, set "
@@ -191,7 +191,7 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
     }
     try:
         nodes.write_secrets(folder, of_study)
-        # redis.conf comes last, because with it the folder is complete.
+        # redis.conf comes last, because its presence marks the folder as complete.
         conf = nodes.conf(node, is_local(node.host))
         nodes.write_secrets(
             folder / RELAY, {CA: authority.certificate, CERTIFICATE: certificate, KEY: key, nodes.CONF: conf}
@@ -201,7 +201,7 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
 
 
 def _follow_address(node: Node, folder: Path, log: Log) -> None:
-    """Let the relay's certificate and port be those of its address in the experiment. Raises OSError, ValueError."""
+    """Update the relay's certificate and port to its address in the experiment. Raises OSError, ValueError."""
     home = folder / RELAY
     certificate = (home / CERTIFICATE).read_bytes()
     has_moved = not serves(certificate, node.host)
@@ -210,7 +210,7 @@ def _follow_address(node: Node, folder: Path, log: Log) -> None:
         write_whole(home / KEY, key, mode=PRIVATE)
         write_whole(home / CERTIFICATE, certificate, mode=0o644)
 
-    # The user's other changes of the file stay.
+    # Keep the user's other changes to the file.
     before = conf = (home / nodes.CONF).read_text()
     for line in nodes.conf(node, is_local(node.host)).splitlines():
         name = line.partition(" ")[0]
@@ -225,7 +225,7 @@ def _follow_address(node: Node, folder: Path, log: Log) -> None:
 
 
 def authority_of(folder: Path, days: int) -> Authority:
-    """The study's CA, for certificates that are valid for so many days. Raises OSError, ValueError."""
+    """The study's CA, which issues certificates that are valid for `days`. Raises OSError, ValueError."""
     now = datetime.datetime.now(datetime.timezone.utc)
     return Authority.load((folder / CA).read_bytes(), (folder / CA_KEY).read_bytes(), days, now)
 
@@ -242,10 +242,12 @@ def using(folder: Path) -> Iterator[None]:
 
 
 def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
-    """The credentials and the run key of each site that is let in; empty where no study's folder is beside the file.
+    """The credentials and the run key of each invited site; empty if no study's folder is beside the file.
+
+    For a submitted experiment, the organiser's own login is the only one.
 
     Raises:
-        UsageError: the folder is damaged, or no site is let in.
+        UsageError: the folder is damaged, or no site is invited.
     """
     folder = folder_of(file, None)
     if not (folder / PASSWORDS).is_file():
@@ -275,10 +277,10 @@ def _is_submitted(folder: Path, experiment: Experiment) -> bool:
 
 
 def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
-    """Write the secrets with which the leader reads as a site does, for `security.folder`; returns that site's number.
+    """Write a `security.folder` with which the organiser reads the relay as a worker; returns that worker's number.
 
     Raises:
-        UsageError: no site is let in, or the study's folder is damaged.
+        UsageError: no site is invited, or the study's folder is damaged.
     """
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
@@ -296,7 +298,7 @@ def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
 
 
 def _access(folder: Path, user: str, password: str) -> Access:
-    """The credentials of the study's leader as a user of the relay; they trust the study's CA alone."""
+    """Credentials for a user of the relay, from the organiser's folder; they trust only the study's CA."""
     files = folder / CA, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
     ca, certificate, key = map(str, files)
     return Access(user, password, ca, certificate, key, is_for_relay=True)
@@ -350,7 +352,7 @@ def save(
 
 
 def _unseated(folder: Path, users: Mapping[str, list[str]]) -> str:
-    """The sites that are let in so far, and whose invitations these users would void."""
+    """The invited sites whose invitations these users would void."""
     with using(folder):
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
         lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
@@ -360,24 +362,24 @@ def _unseated(folder: Path, users: Mapping[str, list[str]]) -> str:
 
 
 def _digest(password: str) -> str:
-    """A password as the rules of a user have it."""
+    """A password's hash, as an ACL rule."""
     return f"#{hashlib.sha256(password.encode()).hexdigest()}"
 
 
 def tell_relay(experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]) -> None:
-    """Let exactly these users into the relay. Raises UsageError: the relay does not answer."""
+    """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
     address = Node(*nodes.nodes_of(experiment)[0].place)
     access = _access(folder, KEEPER, passwords[KEEPERS])
     with using(folder):
         client: Any = make_client(address.url, access)
     try:
         for _, user, *rules in (line.split() for line in client.acl_list()):
-            # A new password leaves a user's connections open, with the new rights. Deleting the user ends them.
+            # A new password leaves a user's connections open, with the new rights. Deleting the user closes them.
             if user not in users or any(rule.startswith("#") and rule not in users[user] for rule in rules):
                 client.acl_deluser(user)
         for user, rules in users.items():
             client.execute_command("ACL", "SETUSER", user, *rules)
-        # The relay may be on another machine, with a file of its own.
+        # The relay may be on another machine, with its own ACL file.
         client.acl_save()
     except redis.RedisError as error:
         with in_degans_words():
