@@ -105,7 +105,7 @@ python -m launch COMMAND --help says more."""
 # For each optional package, the extra of degan that installs it.
 EXTRAS = {"starlette": "dashboard", "uvicorn": "dashboard", "anyio": "dashboard", "sklearn": "demo"}
 # The values of these options begin with a dash, which argparse takes for another option.
-OPTIONS_OF_OTHERS = ("--sbatch", "--with")
+PASS_THROUGH_OPTIONS = ("--sbatch", "--with")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -117,26 +117,28 @@ def main(argv: Sequence[str]) -> int:
 
 def parsers() -> tuple[argparse.ArgumentParser, Mapping[str, argparse.ArgumentParser]]:
     """The top-level parser, and by name the parser of each command that has `add_options`."""
-    whole = console.Parser(prog="python -m launch", add_help=False, allow_abbrev=False)
-    whole.add_argument("-h", "--help", action="store_true")
-    whole.add_argument("--version", action="store_true")
-    each = whole.add_subparsers(metavar="COMMAND")
+    parser = console.Parser(prog="python -m launch", add_help=False, allow_abbrev=False)
+    parser.add_argument("-h", "--help", action="store_true")
+    parser.add_argument("--version", action="store_true")
+    subparsers = parser.add_subparsers(metavar="COMMAND")
     for name, command in COMMANDS.items():
         if command.add_options is not None:
             description = f"{command.summary[0].upper()}{command.summary[1:]}."
-            command.add_options(each.add_parser(name, description=description, allow_abbrev=False))
-    return whole, each.choices
+            command.add_options(subparsers.add_parser(name, description=description, allow_abbrev=False))
+    return parser, subparsers.choices
 
 
 def _without_command(argv: Sequence[str]) -> int:
     if argv and argv[0] == "help":
         return main([*argv[1:2], "--help"])
     if argv and not argv[0].startswith("-"):
-        right = near(argv[0].lower(), COMMANDS)
-        raise UsageError(f"no command {argv[0]!r}; {f'did you mean {right!r}? ' if right else ''}--help lists them")
+        suggestion = near(argv[0].lower(), COMMANDS)
+        raise UsageError(
+            f"no command {argv[0]!r}; {f'did you mean {suggestion!r}? ' if suggestion else ''}--help lists them"
+        )
 
-    whole, _ = parsers()
-    words = whole.parse_args(argv[:1])
+    parser, _ = parsers()
+    words = parser.parse_args(argv[:1])
     print(f"degan {package.version()}" if words.version else _usage())
     return 0 if argv else console.FIX
 
@@ -198,7 +200,7 @@ def _joined(words: Sequence[str]) -> list[str]:
     """The arguments, with pairs such as `--sbatch --time=8:00:00` joined by `=`."""
     joined: list[str] = []
     for word in words:
-        if joined and joined[-1] in OPTIONS_OF_OTHERS:
+        if joined and joined[-1] in PASS_THROUGH_OPTIONS:
             joined[-1] += f"={word}"
         else:
             joined.append(word)

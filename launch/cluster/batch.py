@@ -35,10 +35,10 @@ from launch.local import servers
 
 JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
 UNFINISHED = 75
-MEET_S, PART_S, POLL_S = 600.0, 120.0, 0.2
+ADDRESS_TIMEOUT_S, PART_S, POLL_S = 600.0, 120.0, 0.2
 # All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
 # processes by cgroups. Otherwise it signals the worker too, which would then stop at a step of its own.
-TOGETHER = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 # A script would take the job's other tasks for its own ranks. Lightning leaves a job of this name alone.
 ONE_TASK = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
 
@@ -49,26 +49,28 @@ def main(argv: list[str]) -> int:
 
 
 def _run(run: Path, words: list[str]) -> int:
-    for one in TOGETHER:
-        signal.signal(one, _leave)
+    for one in STOP_SIGNALS:
+        signal.signal(one, _exit_unfinished)
     settings = degan.settings.load(run / JOB)
     number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
     # A requeued job has new addresses.
     meeting = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
     meeting.mkdir(parents=True, exist_ok=True)
-    home = Path(tempfile.mkdtemp(prefix="degan-"))
+    local_folder = Path(tempfile.mkdtemp(prefix="degan-"))
     try:
         password = (run / PASSWORD).read_text()
         program = agent.describe()["redis"]
         if program is None:
             raise UsageError(f"{socket.gethostname()}: {servers.MISSING['redis']}")
-        port = agent.start_redis(str(home), program, password)["port"]
-        urls = _meet(meeting, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}")
+        port = agent.start_redis(str(local_folder), program, password)["port"]
+        urls = _exchange_addresses(
+            meeting, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}"
+        )
         mine = degan.settings.changed(settings, peers=urls)
-        write_whole(home / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
+        write_whole(local_folder / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
         os.environ.update(ONE_TASK if settings.is_script else {})
         signals = list[int]()
-        code = _work(number, home / SETTINGS, run, words, signals.append)
+        code = _work(number, local_folder / SETTINGS, run, words, signals.append)
         # The others may still read from this node's Redis.
         (meeting / f"{number}.ended").touch()
         _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)
@@ -79,8 +81,8 @@ def _run(run: Path, words: list[str]) -> int:
         # A script may also leave its loop by itself, and would do so again.
         return UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
     finally:
-        agent.end(str(home), is_done=False)
-        shutil.rmtree(home, ignore_errors=True)
+        agent.end(str(local_folder), is_done=False)
+        shutil.rmtree(local_folder, ignore_errors=True)
 
 
 def _step(run: Path, number: int) -> int:
@@ -90,17 +92,19 @@ def _step(run: Path, number: int) -> int:
     return int(lines[-1].get("step", 0)) if lines else 0
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _exit_unfinished(number: int, frame: FrameType | None) -> None:
     """End this task before its worker has started."""
     sys.exit(UNFINISHED)
 
 
-def _meet(meeting: Path, number: int, workers: int, url: str) -> list[str]:
+def _exchange_addresses(meeting: Path, number: int, workers: int, url: str) -> list[str]:
     """Publish this node's address, and wait for the others'."""
     write_whole(meeting / str(number), url, mode=PRIVATE)
     files = [meeting / str(other) for other in range(workers)]
-    if missing := _await(files, MEET_S):
-        raise UsageError(f"task {missing[0].name} did not report its address within {MEET_S:.0f} s in {meeting}")
+    if missing := _await(files, ADDRESS_TIMEOUT_S):
+        raise UsageError(
+            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {meeting}"
+        )
     return [file.read_text() for file in files]
 
 
@@ -121,7 +125,7 @@ def _work(
     files = ["--config", str(settings), "--out", str(run)]
     command = [sys.executable, "-m", "degan.worker", str(number), *files, *words, *resume]
     asked = list[int]()
-    for one in TOGETHER:
+    for one in STOP_SIGNALS:
         signal.signal(one, lambda number, frame: asked.append(number))
     command = processes.ignoring([signal.SIGUSR1, signal.SIGTERM], command)
     process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ)

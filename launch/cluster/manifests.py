@@ -23,9 +23,9 @@ from degan.utils.command_names import as_called
 
 # The port of the Redis in each container.
 PORT = 6379
-# Strings that every YAML parser reads as strings without quotes, unless they are one of `_WORDS_OF_YAML`.
+# Strings that every YAML parser reads as strings without quotes, unless they are one of `_YAML_KEYWORDS`.
 _PLAIN = re.compile(r"(?:[A-Za-z/]|\./|--)[\w./@:-]*\w", re.ASCII)
-_WORDS_OF_YAML = ("yes", "no", "on", "off", "true", "false", "null")
+_YAML_KEYWORDS = ("yes", "no", "on", "off", "true", "false", "null")
 
 
 def render(template: str, **values: object) -> str:
@@ -43,7 +43,7 @@ def render(template: str, **values: object) -> str:
 
 def scalar(text: str) -> str:
     """A string as YAML on one line, quoted if it could be read as another type."""
-    if _PLAIN.fullmatch(text) and text.lower() not in _WORDS_OF_YAML:
+    if _PLAIN.fullmatch(text) and text.lower() not in _YAML_KEYWORDS:
         return text
     return yaml.safe_dump(text, default_style='"', width=math.inf).rstrip("\n")
 

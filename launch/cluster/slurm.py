@@ -66,20 +66,20 @@ def run(
         log.show(f"job {before} is still in the queue; its output is {folder / OUTPUT}")
         return _wait(before, folder, log)
     if folder.exists() and any(folder.iterdir()):
-        go_on = ", or resume its job: --resume" if script.exists() else ""
-        raise UsageError(f"{folder} is not empty; choose another --out{go_on}")
+        resume_hint = ", or resume its job: --resume" if script.exists() else ""
+        raise UsageError(f"{folder} is not empty; choose another --out{resume_hint}")
     options = processes.words_of("--sbatch", sbatch)
-    if strange := [option for option in options if not option.startswith("-")]:
-        raise UsageError(f"--sbatch: {strange[0]!r} is not an option; write --partition=gpu, with an equals sign")
-    own = code_option.parcel(code, experiment)
+    if not_options := [option for option in options if not option.startswith("-")]:
+        raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
+    parcel = code_option.parcel(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
     settings = degan.settings.changed(experiment, peers=experiment.places)
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
-    for name, content in own.files.items():
+    for name, content in parcel.files.items():
         (folder / name).write_text(content, encoding="utf-8")
-    text = script_of(experiment, folder, options, own.words(str(folder)))
+    text = script_of(experiment, folder, options, parcel.words(str(folder)))
     write_whole(script, text, mode=0o755)
     if not is_submitted:
         log.show(f"sbatch {shlex.quote(str(script))}")
@@ -146,5 +146,5 @@ def _queued_job(folder: Path) -> str | None:
 
 def _is_queued(job: str) -> bool:
     """Whether Slurm still has a job, running or waiting; True if it does not answer."""
-    said = processes.run(["squeue", "--noheader", "--jobs", job])
-    return bool(said.output.strip()) or said.code != 0 and "Invalid job id" not in said.errors
+    answer = processes.run(["squeue", "--noheader", "--jobs", job])
+    return bool(answer.output.strip()) or answer.code != 0 and "Invalid job id" not in answer.errors

@@ -26,7 +26,7 @@ from launch.study.kinds import TRAIN
 from launch.study.policy import sites_at_start
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
-from launch.study.submission import Index, Submission
+from launch.study.submission import QueueIndex, Submission
 from launch.sweep.grid import Cell
 
 # A run's name has at most 64 characters, with the experiment's number.
@@ -127,7 +127,7 @@ def _needed(experiment: Experiment) -> int:
     )
 
 
-def store(drafts: Sequence[Draft], queue: QueueFolder, index: Index, now: float, days: int) -> list[Submission]:
+def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: float, days: int) -> list[Submission]:
     """Number and sign the drafts; the caller commits the index. Raises as `QueueFolder`."""
     paths = {path for draft in drafts if draft.weights for path in (draft.weights, draft.weights.with_name(MANIFEST))}
     digests = {path: queue.attach(path.read_bytes()) for path in paths if path.is_file()}
@@ -170,7 +170,8 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     """
     try:
         plain = invitation.parsed(submission.settings)
-        mode, has_names = plain["mode"]["name"], all("#" in url for url in plain["peers"])
+        mode = plain["mode"]["name"]
+        has_names = all("#" in url for url in plain["peers"])
     except (KeyError, TypeError):
         raise UsageError("the settings have no mode.name or no peers") from None
     peers = [f"{relay_url}#{seat}" if has_names else relay_url for seat in submission.seats]

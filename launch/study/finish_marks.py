@@ -33,7 +33,7 @@ PATTERN = "degan:*:finished"
 RIGHTS = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
 # A relay that has not answered for this long is reported.
-PATIENCE_S = 30.0
+WARN_AFTER_S = 30.0
 
 
 class Login(msgspec.Struct, frozen=True):
@@ -43,11 +43,13 @@ class Login(msgspec.Struct, frozen=True):
     password: str
 
 
-class Keeper:
+class MarkKeeper:
     """Copies the marks from the file to the relay once, and from then on from the relay to the file."""
 
     def __init__(self, client: Any, file: Path):
-        self._client, self._file, self._is_restored = client, file, False
+        self._client = client
+        self._file = file
+        self._is_restored = False
         self._saved: dict[str, bytes] = {}
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._saved = msgspec.json.decode(file.read_bytes(), type=dict[str, bytes])
@@ -126,19 +128,22 @@ def main() -> None:
     # The argument is the port of `degan relay --port`.
     url = re.sub(r":\d+(?=/|$)", f":{sys.argv[1]}", login.url) if any(sys.argv[1:]) else login.url
     client = make_client(url, Access(USER, login.password, CA, CERTIFICATE, KEY))
-    keeper, queue_keeper = Keeper(client, Path(MARKS)), QueueKeeper(client, Path(QUEUE))
-    worked_s, has_said = time.monotonic(), False
+    mark_keeper = MarkKeeper(client, Path(MARKS))
+    queue_keeper = QueueKeeper(client, Path(QUEUE))
+    worked_s = time.monotonic()
+    has_warned = False
     while True:
         try:
-            keeper.turn()
+            mark_keeper.turn()
             # The users of an older study have no rights to a queue until the organiser submits one.
             with contextlib.suppress(redis.exceptions.NoPermissionError):
                 queue_keeper.turn()
-            worked_s, has_said = time.monotonic(), False
+            worked_s = time.monotonic()
+            has_warned = False
         except (redis.RedisError, OSError) as error:
-            if not has_said and time.monotonic() - worked_s > PATIENCE_S:
+            if not has_warned and time.monotonic() - worked_s > WARN_AFTER_S:
                 print(f"the relay cannot save the queue and the sites' results for a restart: {error}", file=sys.stderr)
-                has_said = True
+                has_warned = True
         time.sleep(POLL_S)
 
 

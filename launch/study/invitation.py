@@ -31,7 +31,7 @@ from launch.study.study_code import Code
 
 BEGIN, END = "-----BEGIN DEGAN INVITATION-----", "-----END DEGAN INVITATION-----"
 MOST_BYTES = 4 * 2**20
-DIGEST = 32
+DIGEST_BYTES = 32
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -86,12 +86,12 @@ class Invitation(msgspec.Struct, frozen=True):
     def text(self) -> str:
         """The content of the file that `read` parses."""
         packed = zlib.compress(json.dumps(msgspec.to_builtins(self)).encode(), 9)
-        said = base64.b64encode(hashlib.sha256(packed).digest() + packed).decode()
+        content = base64.b64encode(hashlib.sha256(packed).digest() + packed).decode()
         day = time.strftime("%Y-%m-%d", time.gmtime(self.until))
         title = f"{self.site} takes part in the study {self.study} with this file, until {day}. It is a secret."
         digests = [f"Code: {self.code.described()}"] if self.code else []
         digests += [f"Initial weights: sha256 {self.weights_sha256}"] if self.weights_sha256 else []
-        return "\n".join([title, *digests, "", BEGIN, *textwrap.wrap(said, 76), END, ""])
+        return "\n".join([title, *digests, "", BEGIN, *textwrap.wrap(content, 76), END, ""])
 
 
 @functools.lru_cache(maxsize=16)
@@ -136,10 +136,10 @@ def read(path: Path) -> Invitation:
     Raises:
         UsageError: the file cannot be read, others can read it, it is damaged, or it has expired.
     """
-    said = text.read(path, str(path), MOST_BYTES)
+    content = text.read(path, str(path), MOST_BYTES)
     # A mail program may have changed the spaces.
-    said = re.sub(r"[ \t]+", " ", said)
-    _, _, rest = said.partition(BEGIN)
+    content = re.sub(r"[ \t]+", " ", content)
+    _, _, rest = content.partition(BEGIN)
     if not rest:
         raise UsageError(f"{path}: this is not an invitation to a study; it has a line {BEGIN}")
     if stat.S_IMODE(path.stat().st_mode) & 0o077:
@@ -148,8 +148,8 @@ def read(path: Path) -> Invitation:
     packed = b""
     try:
         # A reply or a forwarded mail has a quote mark before each line.
-        whole = base64.b64decode(re.sub(r"[^A-Za-z0-9+/=]", "", inner), validate=True)
-        digest, packed = whole[:DIGEST], whole[DIGEST:]
+        decoded = base64.b64decode(re.sub(r"[^A-Za-z0-9+/=]", "", inner), validate=True)
+        digest, packed = decoded[:DIGEST_BYTES], decoded[DIGEST_BYTES:]
         if not end or hashlib.sha256(packed).digest() != digest:
             raise ValueError
         invitation = msgspec.json.decode(zlib.decompress(packed), type=Invitation)

@@ -24,8 +24,8 @@ from launch.study.study_code import Code
 from launch.study.study_folder import (
     DAYS,
     IDENTITY,
-    KEEPERS,
     MARKS,
+    ORGANISER_ENTRY,
     PASSWORDS,
     authority_of,
     folder_of,
@@ -101,7 +101,7 @@ def _write_invitation(
     if experiment.init_from:
         check_weights_complete(experiment.init_from)
     weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
-    worker = _seat(experiment, site)
+    worker = _seat_number(experiment, site)
     passwords = read_passwords(folder, file)
     if has_new_key:
         passwords = _without_sites(passwords)
@@ -170,8 +170,8 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
     experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
     # A site that has been removed from the seats is still known by its password.
-    is_known = site in passwords and site not in (KEEPERS, MARKS)
-    passwords.pop(site if is_known else seats_of(experiment)[_seat(experiment, site)], None)
+    is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS)
+    passwords.pop(site if is_known else seats_of(experiment)[_seat_number(experiment, site)], None)
     if has_new_key:
         passwords = _without_sites(passwords)
 
@@ -195,7 +195,7 @@ def _warn_of_packages(code: str | None, log: Log) -> None:
 
 
 def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
-    return {name: password for name, password in passwords.items() if name in (KEEPERS, MARKS)}
+    return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS)}
 
 
 def _save_key(folder: Path, run_key: str, log: Log) -> None:
@@ -204,7 +204,7 @@ def _save_key(folder: Path, run_key: str, log: Log) -> None:
     log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
 
 
-def _seat(experiment: Experiment, site: str) -> int:
+def _seat_number(experiment: Experiment, site: str) -> int:
     """The number of a seat. Raises UsageError: there is no such seat."""
     if site in experiment.seats:
         return experiment.seats.index(site)

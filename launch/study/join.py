@@ -35,7 +35,7 @@ from launch.study import check, invitation, seat, study_code
 # Signals within this time count as one request that was delivered by several routes.
 SAME_REQUEST_S = 1.0
 # The values of `bus.on_isolation`, ordered by how long they let a site train alone.
-ALONE = ("wait", "stop", "go_on")
+ISOLATION_ORDER = ("wait", "stop", "go_on")
 
 
 def run(
@@ -74,9 +74,9 @@ def run(
         files = {**invited.files, FILE: invited.settings}
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
-        code, unread = _code(invited, code, log)
+        code, unread = _resolve_code(invited, code, log)
         given = seat.study_overrides(invited, Path(secrets), root)
-        own = [*overrides, *seat.label_overrides(labels), *_weights(invited, init_from, overrides)]
+        own = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
         mine = [*given, *own]
         try:
             experiment = degan.settings.load(settings, mine, code=code)
@@ -91,7 +91,7 @@ def run(
             mine += kept
             experiment = degan.settings.load(settings, mine, code=code)
         as_invited = _as_invited(settings, given, code) if own else None
-        changed = _changed(experiment, as_invited) if as_invited else []
+        changed = _changed_keys(experiment, as_invited) if as_invited else []
         _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
         _check_inputs(folder, invited, experiment, log)
@@ -120,14 +120,14 @@ def run(
 
         if changed:
             log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
-        _keep_seat(folder, invited, code)
-        code_of_worker = _wait(
+        _follow_seat_number(folder, invited, code)
+        exit_code = _wait(
             [*command, "--resume", "latest", *own_words],
             invited.until,
             changed,
             tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
-        if code_of_worker == 0 and (folder / FILE).exists():
+        if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)
             end = events.end_of_worker(folder / f"w{invited.worker}")
             if end is not None and end.name == "stopped":
@@ -135,7 +135,7 @@ def run(
             elif line := next_command.after_finish(folder, experiment, code):
                 log.log(line)
         invitation.check_valid(invited, Path(file))
-        return code_of_worker
+        return exit_code
 
 
 def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
@@ -147,7 +147,7 @@ def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
     log.log(f"{path} has all this as a page for whoever approves the study.")
 
 
-def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
+def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
     """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
@@ -177,7 +177,7 @@ def _describe_script(code: study_code.Code, experiment: Experiment, own_words: S
         log.log(line)
 
 
-def _weights(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
+def _weights_override(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
     """The override for the study's initial weights. Raises UsageError: they are missing, or have another digest."""
     for key, _, value in (one.partition("=") for one in overrides):
         if key.strip() == "init_from" and given is None:
@@ -208,7 +208,7 @@ def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Exper
         return None
 
 
-def _changed(experiment: Experiment, as_invited: Experiment) -> list[str]:
+def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
     """The settings on which all sites must agree, and in which this site differs from its invitation."""
     invited = degan.settings.between_workers(as_invited)
     return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
@@ -238,8 +238,11 @@ def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log:
 
     This is no error, because a site that never loses its peers trains the same with either value.
     """
-    theirs, mine = _bus_of(invited), experiment.bus.on_isolation
-    if (theirs.begin_with or experiment.workers) == 1 or ALONE.index(mine) <= ALONE.index(theirs.on_isolation):
+    theirs = _bus_of(invited)
+    mine = experiment.bus.on_isolation
+    if (theirs.begin_with or experiment.workers) == 1 or ISOLATION_ORDER.index(mine) <= ISOLATION_ORDER.index(
+        theirs.on_isolation
+    ):
         return []
     log.warn(
         f"warning: bus.on_isolation stays {theirs.on_isolation}, as in the study: with {mine} this site could use up "
@@ -273,7 +276,7 @@ def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
         raise UsageError(f"{folder} holds a run of another study than this invitation's; choose another --out")
 
 
-def _keep_seat(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
+def _follow_seat_number(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
     """Rename a site's worker folder if its number has changed, as it does when an earlier seat is removed."""
     own = folder / f"w{invited.worker}"
     if own.exists() or not (folder / FILE).exists():
@@ -291,28 +294,28 @@ def _wait(
 
     Args:
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
-        changed: the result of `_changed`.
+        changed: the result of `_changed_keys`.
         tend: called repeatedly while the worker runs.
     """
     environment = {**processes.environment_for_degan(), INVITED: " ".join(changed)}
     child = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=environment, stdin=None)
-    asked_s: list[float] = []
+    signalled_s: list[float] = []
 
-    def pass_on(number: int) -> None:
+    def forward(number: int) -> None:
         # A terminal, `timeout` and systemd signal the worker too, and a second signal would end it without saving.
         # SIGUSR2 asks a site to leave, and never counts as a second signal.
-        asked_s.append(time.monotonic())
-        is_repeated = asked_s[-1] - asked_s[0] > SAME_REQUEST_S
+        signalled_s.append(time.monotonic())
+        is_repeated = signalled_s[-1] - signalled_s[0] > SAME_REQUEST_S
         child.send_signal(number if is_repeated else signal.SIGUSR2)
 
     ending = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
     # Under nohup SIGHUP is ignored, and stays so.
-    passed_on = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
-    with handling(passed_on, pass_on):
+    forwarded = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
+    with handling(forwarded, forward):
         while child.poll() is None and time.time() < until:
             tend()
             time.sleep(processes.POLL_S)
         child.terminate()
         code = child.wait()
     # A worker that is still starting has no handler, and nothing to save.
-    return 0 if -code in ending and asked_s and asked_s[-1] - asked_s[0] <= SAME_REQUEST_S else code
+    return 0 if -code in ending and signalled_s and signalled_s[-1] - signalled_s[0] <= SAME_REQUEST_S else code

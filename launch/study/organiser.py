@@ -25,7 +25,7 @@ from launch.study.queue_folder import QueueFolder
 from launch.study.relay_queue import OUT, RelayQueue, SiteState, States
 from launch.study.study_code import Code
 from launch.study.study_folder import Inputs, using
-from launch.study.submission import Index, InvalidRecordError, Submission, verified
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified
 from launch.sweep.grid import Cell, cells
 
 MAX_GRID = 1000
@@ -313,13 +313,14 @@ class _Study:
         finally:
             relay.close()
 
-    def checked_index(self, relay: RelayQueue) -> Index:
+    def checked_index(self, relay: RelayQueue) -> QueueIndex:
         """The folder's index. Raises UsageError: the relay has a newer one, so numbers would be used twice."""
         identity = study_folder.identity_of(self.folder)
         with using(self.folder):
-            index, public_key = self.queue.index() or Index(identity), self.queue.public_key()
+            index = self.queue.index() or QueueIndex(identity)
+            public_key = self.queue.public_key()
         with contextlib.suppress(InvalidRecordError):
-            theirs = verified(relay.index() or b"", Index, public_key, identity)
+            theirs = verified(relay.index() or b"", QueueIndex, public_key, identity)
             if theirs.serial >= index.serial and theirs != index:
                 raise UsageError(
                     f"the relay has {theirs.last} experiments from another copy of {self.folder}, and this copy has "
@@ -335,7 +336,9 @@ class _Study:
         except UsageError as error:
             raise UsageError(f"{error}; {later}") from None
         with using(self.folder):
-            index, signed_index, known = self.queue.index(), self.queue.signed_index(), self.queue.submissions()
+            index = self.queue.index()
+            signed_index = self.queue.signed_index()
+            known = self.queue.submissions()
             assert index is not None and signed_index is not None, "an experiment has been submitted"
             current = [one for one in known if one.expires > time.time() and one.number not in index.stopped]
             digests = {digest for one in current for digest in (one.code, one.weights, one.manifest) if digest}

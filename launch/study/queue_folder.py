@@ -3,7 +3,7 @@
 | in the study's folder | content |
 | --- | --- |
 | organiser.key | the private signing key |
-| queue/index | the signed `Index`; an experiment exists once the index counts it |
+| queue/index | the signed `QueueIndex`; an experiment exists once the index counts it |
 | queue/NUMBER | a signed `Submission` |
 | queue/files/SHA256 | attached code and weights |
 | queue/states.json | the sites' last known states |
@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from degan.errors import UsageError
 from degan.utils.atomic import PRIVATE, write_whole
 from degan.utils.locks import NoLocksError, acquire
-from launch.study.submission import Index, Submission, sha256, sign, unverified
+from launch.study.submission import QueueIndex, Submission, sha256, sign, unverified
 
 SIGNING_KEY = "organiser.key"
 LOCK_TIMEOUT_S = 600.0
@@ -64,11 +64,11 @@ class QueueFolder:
         path = self._home / "index"
         return path.read_bytes() if path.exists() else None
 
-    def index(self) -> Index | None:
+    def index(self) -> QueueIndex | None:
         signed = self.signed_index()
-        return None if signed is None else unverified(signed, Index)
+        return None if signed is None else unverified(signed, QueueIndex)
 
-    def commit(self, index: Index) -> None:
+    def commit(self, index: QueueIndex) -> None:
         """Store the index with the next serial number."""
         signed = sign(msgspec.structs.replace(index, serial=index.serial + 1), self.signing_key())
         write_whole(self._home / "index", signed)

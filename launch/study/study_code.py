@@ -19,7 +19,7 @@ from degan.utils.atomic import whole_folder
 from degan.utils.logs import Log
 
 # Longer files are truncated on the screen; the site reads its copy.
-MOST_LINES = 400
+MAX_LINES = 400
 
 
 class Code(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -111,8 +111,8 @@ def show(code: Code, log: Log) -> None:
     """Print the files. Control characters could hide lines on a terminal, so they are shown as escapes."""
     for name, digest in code.digests.items():
         lines = code.files[name].decode(errors="replace").replace("\r\n", "\n").rstrip("\n").split("\n")
-        shown = [f"{number:4}  {_visible(line)}" for number, line in enumerate(lines[:MOST_LINES], 1)]
-        rest = [f"      and {len(lines) - MOST_LINES:,} more lines"] if len(lines) > MOST_LINES else []
+        shown = [f"{number:4}  {_visible(line)}" for number, line in enumerate(lines[:MAX_LINES], 1)]
+        rest = [f"      and {len(lines) - MAX_LINES:,} more lines"] if len(lines) > MAX_LINES else []
         log.show("\n".join([f"--- {name} (sha256 {digest})", *shown, *rest]))
 
 

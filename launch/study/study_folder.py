@@ -55,12 +55,12 @@ from peers.errors import SetupError
 
 PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
-KEEPER = "keeper"
+ORGANISER_USER = "keeper"
 # The keys of the organiser's and of `launch.study.finish_marks`'s password. No seat can have these names.
-KEEPERS, MARKS = "(keeper)", "(marks)"
+ORGANISER_ENTRY, MARKS = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
 DAYS = 3650
-NOBODY_IS_IN = "all invitations are void, and the leader reads with the login of a site; invite one"
+NO_SITE_INVITED = "all invitations are void, and the leader reads with the login of a site; invite one"
 
 
 def folder_of(file: str, out: str | None) -> Path:
@@ -179,10 +179,11 @@ def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
 
 
 def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
-    node, authority = nodes.nodes_of(experiment)[0], Authority(f"degan {experiment.name}", DAYS, now)
+    node = nodes.nodes_of(experiment)[0]
+    authority = Authority(f"degan {experiment.name}", DAYS, now)
     certificate, key = authority.issue(RELAY, [node.host, *LOCAL])
-    passwords = {name: new_password() for name in (KEEPERS, *seats_of(experiment))}
-    of_study: dict[str, str | bytes] = {
+    passwords = {name: new_password() for name in (ORGANISER_ENTRY, *seats_of(experiment))}
+    files: dict[str, str | bytes] = {
         CA: authority.certificate,
         CA_KEY: authority.key,
         RUN_KEY: secrets.token_hex(32),
@@ -190,7 +191,7 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
         IDENTITY: f"study-{secrets.token_hex(8)}",
     }
     try:
-        nodes.write_secrets(folder, of_study)
+        nodes.write_secrets(folder, files)
         # redis.conf comes last, because its presence marks the folder as complete.
         conf = nodes.conf(node, is_local(node.host))
         nodes.write_secrets(
@@ -200,27 +201,27 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
         raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove what is there") from None
 
 
-def _follow_address(node: Node, folder: Path, log: Log) -> None:
+def _update_address(node: Node, folder: Path, log: Log) -> None:
     """Update the relay's certificate and port to its address in the experiment. Raises OSError, ValueError."""
-    home = folder / RELAY
-    certificate = (home / CERTIFICATE).read_bytes()
+    relay_folder = folder / RELAY
+    certificate = (relay_folder / CERTIFICATE).read_bytes()
     has_moved = not serves(certificate, node.host)
     if has_moved or not serves(certificate, servers.HOST):
         certificate, key = authority_of(folder, DAYS).issue(RELAY, [node.host, *LOCAL])
-        write_whole(home / KEY, key, mode=PRIVATE)
-        write_whole(home / CERTIFICATE, certificate, mode=0o644)
+        write_whole(relay_folder / KEY, key, mode=PRIVATE)
+        write_whole(relay_folder / CERTIFICATE, certificate, mode=0o644)
 
     # Keep the user's other changes to the file.
-    before = conf = (home / nodes.CONF).read_text()
+    before = conf = (relay_folder / nodes.CONF).read_text()
     for line in nodes.conf(node, is_local(node.host)).splitlines():
         name = line.partition(" ")[0]
         if name == "tls-port" or name == "bind" and has_moved:
             conf = re.sub(rf"(?m)^{name} .*$", line, conf)
     if has_moved or conf != before:
-        write_whole(home / nodes.CONF, conf, mode=0o644)
+        write_whole(relay_folder / nodes.CONF, conf, mode=0o644)
         log.log(
             f"the relay's address is {node.url} from now on: start it again (on another machine, with a new copy of "
-            f"{home}), and send new invitations to all sites, which keep their checkpoints"
+            f"{relay_folder}), and send new invitations to all sites, which keep their checkpoints"
         )
 
 
@@ -258,7 +259,7 @@ def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
     with using(folder):
         run_key = bytes.fromhex((folder / RUN_KEY).read_text())
     if passwords.keys().isdisjoint(seats_of(experiment)):
-        raise UsageError(NOBODY_IS_IN)
+        raise UsageError(NO_SITE_INVITED)
     seats = enumerate(seats_of(experiment))
     return [(_access(folder, user_of(worker), passwords[site]), run_key) for worker, site in seats if site in passwords]
 
@@ -268,7 +269,9 @@ def organiser_login(file: str) -> tuple[Access, bytes]:
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
     with using(folder):
-        return _access(folder, KEEPER, passwords[KEEPERS]), bytes.fromhex((folder / RUN_KEY).read_text())
+        return _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY]), bytes.fromhex(
+            (folder / RUN_KEY).read_text()
+        )
 
 
 def _is_submitted(folder: Path, experiment: Experiment) -> bool:
@@ -288,13 +291,13 @@ def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
         paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
         files = {path.name: path.read_bytes() for path in paths}
     if _is_submitted(folder, experiment):
-        nodes.write_secrets(target, {**files, USER: KEEPER, PASSWORD: passwords[KEEPERS]})
+        nodes.write_secrets(target, {**files, USER: ORGANISER_USER, PASSWORD: passwords[ORGANISER_ENTRY]})
         return 0
     for worker, site in enumerate(seats_of(experiment)):
         if site in passwords:
             nodes.write_secrets(target, {**files, PASSWORD: passwords[site]})
             return worker
-    raise UsageError(NOBODY_IS_IN)
+    raise UsageError(NO_SITE_INVITED)
 
 
 def _access(folder: Path, user: str, password: str) -> Access:
@@ -313,8 +316,9 @@ def save(
         passwords: by site; those of sites without a seat are dropped, so that their invitations stay void.
         is_withdrawal: whether the user has asked to lock sites out.
     """
-    places, sites = nodes.nodes_of(experiment), seats_of(experiment)
-    for site in sorted(passwords.keys() - {KEEPERS, MARKS, *sites}):
+    places = nodes.nodes_of(experiment)
+    sites = seats_of(experiment)
+    for site in sorted(passwords.keys() - {ORGANISER_ENTRY, MARKS, *sites}):
         del passwords[site]
         log.log(f"{site} has no seat any more; its invitation is void")
     passwords.setdefault(MARKS, new_password())
@@ -327,7 +331,7 @@ def save(
         users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
         if site not in passwords:
             del users[user_of(worker)]
-    if others and not is_withdrawal and (moved := _unseated(folder, users)):
+    if others and not is_withdrawal and (moved := _locked_out(folder, users)):
         log.warn(
             f"warning: {experiment.name} shares its seats with {', '.join(others)}, and has other ones; this locks "
             f"{moved} out there; to run both, give each its own relay"
@@ -338,25 +342,25 @@ def save(
         rules = relay_queue.site_rules(site, submissions)
         users[relay_queue.user_of(site)] = ["on", "resetpass", _digest(passwords[site]), *rules]
     commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
-    users[KEEPER] = ["on", "resetpass", _digest(passwords[KEEPERS]), "allkeys", "-@all", *commands]
+    users[ORGANISER_USER] = ["on", "resetpass", _digest(passwords[ORGANISER_ENTRY]), "allkeys", "-@all", *commands]
     users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]
 
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
     login = finish_marks.Login(Node(servers.HOST, places[0].port, places[0].database).url, passwords[MARKS])
     with using(folder):
-        _follow_address(places[0], folder, log)
+        _update_address(places[0], folder, log)
         write_whole(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
         write_whole(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
         write_whole(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
 
 
-def _unseated(folder: Path, users: Mapping[str, list[str]]) -> str:
+def _locked_out(folder: Path, users: Mapping[str, list[str]]) -> str:
     """The invited sites whose invitations these users would void."""
     with using(folder):
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
         lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
-    sites = {_digest(password): site for site, password in passwords.items() if site not in (KEEPERS, MARKS)}
+    sites = {_digest(password): site for site, password in passwords.items() if site not in (ORGANISER_ENTRY, MARKS)}
     held = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
     return ", ".join(dict.fromkeys(sites[digest] for user, digest in held if digest not in users.get(user, ())))
 
@@ -369,7 +373,7 @@ def _digest(password: str) -> str:
 def tell_relay(experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]) -> None:
     """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
     address = Node(*nodes.nodes_of(experiment)[0].place)
-    access = _access(folder, KEEPER, passwords[KEEPERS])
+    access = _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY])
     with using(folder):
         client: Any = make_client(address.url, access)
     try:
@@ -397,7 +401,7 @@ def read_passwords(folder: Path, file: str) -> dict[str, str]:
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError):
         passwords = {}
-    if KEEPERS not in passwords:
+    if ORGANISER_ENTRY not in passwords:
         raise UsageError(
             f"{folder} has no secrets of a study; python -m launch relay {file} makes them in a new folder"
         )

@@ -66,7 +66,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return f"{self.number} ({', '.join(self.point)})" if self.point else str(self.number)
 
 
-class Index(msgspec.Struct, frozen=True):
+class QueueIndex(msgspec.Struct, frozen=True):
     """What the organiser has asked of the sites so far.
 
     Attributes:
@@ -83,25 +83,25 @@ class Index(msgspec.Struct, frozen=True):
     wanted: dict[int, float] = {}
 
 
-Record = TypeVar("Record", Submission, Index)
+SignedT = TypeVar("SignedT", Submission, QueueIndex)
 
 
 def sha256(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def sign(record: Submission | Index, key: Ed25519PrivateKey) -> bytes:
+def sign(record: Submission | QueueIndex, key: Ed25519PrivateKey) -> bytes:
     """The signature, followed by the record as JSON."""
     content = msgspec.json.encode(record)
     return key.sign(_context(type(record)) + content) + content
 
 
-def unverified(signed: bytes, kind: type[Record]) -> Record:
+def unverified(signed: bytes, kind: type[SignedT]) -> SignedT:
     """A record from this machine's own folder. Raises msgspec.DecodeError."""
     return msgspec.json.decode(signed[SIGNATURE_BYTES:], type=kind)
 
 
-def verified(signed: bytes, kind: type[Record], public_key: str, study: str) -> Record:
+def verified(signed: bytes, kind: type[SignedT], public_key: str, study: str) -> SignedT:
     """A record from the relay. Raises InvalidRecordError."""
     try:
         key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key))
@@ -126,4 +126,4 @@ def verified_submission(signed: bytes, number: int, public_key: str, study: str)
 
 
 def _context(kind: type) -> bytes:
-    return b"degan index\n" if kind is Index else b"degan experiment\n"
+    return b"degan index\n" if kind is QueueIndex else b"degan experiment\n"

@@ -32,7 +32,7 @@ from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
 from launch.study.policy import Policy, data_sent, objections
-from launch.study.service.folder import Request, ServiceFolder
+from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import Code
 from launch.study.submission import Submission, sha256
 
@@ -56,7 +56,7 @@ class DeclinedError(Exception):
         self.may_pass = may_pass
 
 
-class Site(NamedTuple):
+class ServiceSite(NamedTuple):
     """What a site brings to every experiment.
 
     Attributes:
@@ -73,7 +73,7 @@ class Site(NamedTuple):
     overrides: Sequence[str]
 
 
-class Job(NamedTuple):
+class WorkerCommand(NamedTuple):
     """The process that runs an experiment: `python -m MODULE ARGUMENTS`, with more variables in its environment."""
 
     module: str
@@ -82,7 +82,7 @@ class Job(NamedTuple):
     is_script: bool
 
 
-def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> Job | Request:
+def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetch) -> WorkerCommand | ApprovalRequest:
     """The job that the policy allows, or what the operator must approve first.
 
     Raises:
@@ -123,7 +123,7 @@ def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> J
 
     new_kinds = {name: what for name, what in data_sent(experiment).items() if is_training and name not in policy.send}
     request = msgspec.structs.replace(_code_request(policy, submission, submitted, code), kinds=new_kinds)
-    if request != Request() or policy.approve_each and submission.number not in policy.approved:
+    if request != ApprovalRequest() or policy.approve_each and submission.number not in policy.approved:
         return request
 
     if submission.weights:
@@ -137,7 +137,9 @@ def admit(site: Site, policy: Policy, submission: Submission, fetch: Fetch) -> J
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
-    return Job(kind.module, arguments + kind.arguments(policy, site.folder.path), environment, experiment.is_script)
+    return WorkerCommand(
+        kind.module, arguments + kind.arguments(policy, site.folder.path), environment, experiment.is_script
+    )
 
 
 def _check_version(submission: Submission) -> None:
@@ -151,7 +153,7 @@ def _release(version: str | None) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
 
 
-def _submitted_settings(site: Site, submission: Submission, code: Code | None) -> Experiment:
+def _submitted_settings(site: ServiceSite, submission: Submission, code: Code | None) -> Experiment:
     """The organiser's settings, once they have passed the allow-list."""
     try:
         experiment = drafts.load(submission, code, drafts.relay_of(site.settings))
@@ -170,7 +172,7 @@ def _submitted_settings(site: Site, submission: Submission, code: Code | None) -
 
 
 def _overrides(
-    site: Site, policy: Policy, submission: Submission, submitted: Experiment, code: Code | None
+    site: ServiceSite, policy: Policy, submission: Submission, submitted: Experiment, code: Code | None
 ) -> list[str]:
     """All that the site sets. Each experiment is to the site what an invitation is to `degan join`."""
     invited = msgspec.structs.replace(
@@ -239,12 +241,12 @@ def read_code(path: Path) -> Code:
     return code
 
 
-def _code_request(policy: Policy, submission: Submission, experiment: Experiment, code: Code | None) -> Request:
+def _code_request(policy: Policy, submission: Submission, experiment: Experiment, code: Code | None) -> ApprovalRequest:
     if code is None:
-        return Request()
+        return ApprovalRequest()
     arguments = {key: json.dumps(value) for key, value in allowed.text_for_code(experiment).items()}
     digest = sha256(json.dumps([list(code.digests.items()), code.names, sorted(arguments.items())]).encode())
-    return Request() if digest in policy.code else Request(digest, submission.code, arguments)
+    return ApprovalRequest() if digest in policy.code else ApprovalRequest(digest, submission.code, arguments)
 
 
 def missing_packages(code: Code) -> list[str]:

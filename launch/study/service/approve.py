@@ -12,7 +12,7 @@ from degan.utils.logs import Log
 from launch.study import invitation, policy, study_code
 from launch.study.relay_queue import OUT
 from launch.study.service.admission import DeclinedError, read_code
-from launch.study.service.folder import Record, Request, ServiceFolder
+from launch.study.service.folder import ApprovalRequest, ExperimentRecord, ServiceFolder
 
 MIN_DIGEST = 12
 
@@ -39,7 +39,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
     number = _number_of(which, records)
     record = records[number]
     # A grid's experiments ask for the same, so one answer holds for all.
-    is_shared = record.request not in (None, Request())
+    is_shared = record.request not in (None, ApprovalRequest())
     alike = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
     before = policy.read(folder.policy)
     if is_declined:
@@ -63,7 +63,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
     return 0
 
 
-def _number_of(which: str, records: dict[int, Record]) -> int:
+def _number_of(which: str, records: dict[int, ExperimentRecord]) -> int:
     if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
         return int(which)
     waiting = {number: record.request for number, record in records.items() if record.request is not None}
@@ -74,7 +74,7 @@ def _number_of(which: str, records: dict[int, Record]) -> int:
     raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
 
 
-def _retry(folder: ServiceFolder, number: int, record: Record, log: Log) -> None:
+def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, log: Log) -> None:
     if record.state == "declined" and not record.is_final:
         raise UsageError(
             f"experiment {number} is declined, and no approval changes that ({record.reason}); remove the cause, or "
@@ -90,7 +90,7 @@ def _retry(folder: ServiceFolder, number: int, record: Record, log: Log) -> None
     log.log(f"the service tries experiment {number} again")
 
 
-def _show(folder: ServiceFolder, target: str, records: dict[int, Record], log: Log) -> None:
+def _show(folder: ServiceFolder, target: str, records: dict[int, ExperimentRecord], log: Log) -> None:
     waiting = [(number, record.request) for number, record in sorted(records.items()) if record.request is not None]
     if not waiting:
         log.show("no experiment is waiting for approval")
@@ -107,7 +107,7 @@ def _show(folder: ServiceFolder, target: str, records: dict[int, Record], log: L
         log.show(f"To approve: {command}\nTo decline: {command} --decline")
 
 
-def _show_code(folder: ServiceFolder, request: Request, log: Log) -> None:
+def _show_code(folder: ServiceFolder, request: ApprovalRequest, log: Log) -> None:
     try:
         code = read_code(folder.code(request.code))
         copy = Path(code.unpack(folder.files, "code")).parent

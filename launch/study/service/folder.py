@@ -6,7 +6,7 @@
 | log.txt | what the service has decided, and so all that it has told the others |
 | NUMBER/ | an experiment's run folder |
 | keys/ | the site's identity for secure sums, and those that it has pinned; shared by all experiments |
-| queue/records.json | a `Record` for each experiment |
+| queue/records.json | a `ExperimentRecord` for each experiment |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
 | queue/NUMBER.retry | the operator's request to run it again |
 | files/ | attached code and weights |
@@ -26,7 +26,7 @@ from launch.study.relay_queue import State
 from launch.study.submission import Submission
 
 
-class Request(msgspec.Struct, frozen=True, omit_defaults=True):
+class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """What an experiment needs the operator to approve.
 
     Attributes:
@@ -42,7 +42,7 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
     kinds: dict[str, str] = {}
 
 
-class Record(msgspec.Struct, omit_defaults=True):
+class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     """What a site remembers of one experiment.
 
     Attributes:
@@ -55,18 +55,18 @@ class Record(msgspec.Struct, omit_defaults=True):
 
     state: State = "unseen"
     reason: str = ""
-    request: Request | None = None
+    request: ApprovalRequest | None = None
     is_final: bool = False
     has_begun: bool = False
     crashes: int = 0
     ended: float = 0.0
 
 
-class _Stored(msgspec.Struct):
+class _RecordsFile(msgspec.Struct):
     study: str
     site: str
     service: str
-    records: dict[int, Record]
+    records: dict[int, ExperimentRecord]
 
 
 class ServiceFolder:
@@ -116,7 +116,7 @@ class ServiceFolder:
                     raise UsageError(f"{other}; choose another --out")
                 self._queue.mkdir(parents=True, exist_ok=True)
                 write_whole(
-                    self._records, msgspec.json.encode(_Stored(invited.study_identity, invited.site, new_id, {}))
+                    self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, new_id, {}))
                 )
             for path in (self.keys, self.files):
                 path.mkdir(exist_ok=True)
@@ -127,17 +127,19 @@ class ServiceFolder:
             raise UsageError(f"{other}; choose another --out")
         return stored.service
 
-    def records(self) -> dict[int, Record]:
+    def records(self) -> dict[int, ExperimentRecord]:
         """Raises UsageError."""
         return self._read().records
 
-    def save(self, invited: Invitation, service: str, records: dict[int, Record]) -> None:
+    def save(self, invited: Invitation, service: str, records: dict[int, ExperimentRecord]) -> None:
         """Raises OSError."""
-        write_whole(self._records, msgspec.json.encode(_Stored(invited.study_identity, invited.site, service, records)))
+        write_whole(
+            self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, service, records))
+        )
 
-    def _read(self) -> _Stored:
+    def _read(self) -> _RecordsFile:
         try:
-            return msgspec.json.decode(self._records.read_bytes(), type=_Stored)
+            return msgspec.json.decode(self._records.read_bytes(), type=_RecordsFile)
         except (FileNotFoundError, NotADirectoryError):
             raise UsageError(
                 f"{self.path} is not the folder of a service; name the --out of `degan serve`, or work where that runs"

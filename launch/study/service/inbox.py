@@ -14,16 +14,16 @@ from degan.utils.logs import Log
 from launch.study import policy as policies
 from launch.study.policy import Policy
 from launch.study.relay_queue import MAX_REASON, RelayQueue, State
-from launch.study.service.admission import DeclinedError, Job, Site, admit
-from launch.study.service.folder import Record, Request
-from launch.study.submission import Index, InvalidRecordError, Submission, verified, verified_submission
+from launch.study.service.admission import DeclinedError, ServiceSite, WorkerCommand, admit
+from launch.study.service.folder import ApprovalRequest, ExperimentRecord
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified, verified_submission
 
 # How often a site tries again what may change by itself: a missing package, a full disk, a damaged record.
 RETRY_S = 30.0
 DISK_FULL = "the site's disk is full"
 
 
-class Inbox:
+class QueueInbox:
     """Methods that take the relay raise redis.RedisError.
 
     Args:
@@ -35,13 +35,15 @@ class Inbox:
         queue: by number, the verified experiments in which this site has a seat.
     """
 
-    def __init__(self, site: Site, service: str, log: Log, keep_alive: Callable[[], None], now: Callable[[], float]):
+    def __init__(
+        self, site: ServiceSite, service: str, log: Log, keep_alive: Callable[[], None], now: Callable[[], float]
+    ):
         self._site = site
         self._service = service
         self._log = log
         self._keep_alive = keep_alive
         self._now = now
-        self.index = Index(site.invited.study_identity)
+        self.index = QueueIndex(site.invited.study_identity)
         self.queue: dict[int, Submission] = {}
         self.records = site.folder.records()
         self._saved = msgspec.json.encode(self.records)
@@ -74,7 +76,7 @@ class Inbox:
         self._take_retries()
 
         for number, submission in self.queue.items():
-            record = self.records.setdefault(number, Record())
+            record = self.records.setdefault(number, ExperimentRecord())
             if record.is_final:
                 continue
             if number in self.index.stopped:
@@ -86,7 +88,7 @@ class Inbox:
                 self.review(relay, number)
         self._due.clear()
 
-    def review(self, relay: RelayQueue, number: int) -> Job | None:
+    def review(self, relay: RelayQueue, number: int) -> WorkerCommand | None:
         """Check an experiment against the present policy; returns its job if it may run."""
         self._keep_alive()
         record = self.records[number]
@@ -96,7 +98,7 @@ class Inbox:
                 self._keep_alive()
                 yield part
 
-        def decide(state: State, reason: str = "", cause: str = "", request: Request | None = None) -> None:
+        def decide(state: State, reason: str = "", cause: str = "", request: ApprovalRequest | None = None) -> None:
             if not record.is_final:
                 self.note(number, state, reason, cause)
                 record.request = request
@@ -115,7 +117,7 @@ class Inbox:
         except (UsageError, SyntaxError, ValueError, RecursionError) as error:
             decide("declined", "the site cannot read it; the site's log has the cause", str(error))
         else:
-            if isinstance(outcome, Job):
+            if isinstance(outcome, WorkerCommand):
                 if record.state not in ("accepted", "running"):
                     decide("accepted")
                 return outcome
@@ -125,7 +127,7 @@ class Inbox:
 
     def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
         """Change an experiment's state, and log that. Only `reason` leaves the site; `cause` is for the log."""
-        record = self.records.setdefault(number, Record())
+        record = self.records.setdefault(number, ExperimentRecord())
         reason = reason[:MAX_REASON]
         if (record.state, record.reason) == (state, reason):
             return
@@ -176,7 +178,7 @@ class Inbox:
             return False
         self._signed_index = signed
         try:
-            index = verified(signed, Index, self._site.invited.organiser_key, self.index.study)
+            index = verified(signed, QueueIndex, self._site.invited.organiser_key, self.index.study)
             if index.serial < self.index.serial:
                 raise InvalidRecordError("it is a replay of an older one")
         except InvalidRecordError as error:
@@ -201,7 +203,7 @@ class Inbox:
                 submission = verified_submission(signed, number, invited.organiser_key, invited.study_identity)
             except InvalidRecordError as error:
                 # The number stays open for the organiser's own record.
-                if not self.records.get(number, Record()).is_final:
+                if not self.records.get(number, ExperimentRecord()).is_final:
                     self.note(number, "declined", str(error))
                 continue
             self._verified.add(number)
@@ -231,12 +233,14 @@ class Inbox:
         for number in self._site.folder.retries():
             if number in self.queue:
                 self._site.folder.retry(number).unlink(missing_ok=True)
-                if self.records.get(number, Record()).state != "running":
-                    self.records[number] = Record(has_begun=self.records.get(number, Record()).has_begun)
+                if self.records.get(number, ExperimentRecord()).state != "running":
+                    self.records[number] = ExperimentRecord(
+                        has_begun=self.records.get(number, ExperimentRecord()).has_begun
+                    )
                     self._due.add(number)
 
 
-def _asks_for(request: Request) -> str:
+def _asks_for(request: ApprovalRequest) -> str:
     asked = [f"the code {request.digest[:16]}"] * bool(request.digest)
     asked += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
     return f"for approval of {' and of '.join(asked) or 'this experiment'}"

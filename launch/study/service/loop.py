@@ -29,9 +29,9 @@ from degan.utils.logs import Log
 from launch import processes
 from launch.study.relay_queue import PRESENCE_S, RelayQueue, SiteState
 from launch.study.service import run_keys, schedule
-from launch.study.service.admission import Site
-from launch.study.service.inbox import DISK_FULL, Inbox
-from launch.study.service.starter import Starter
+from launch.study.service.admission import ServiceSite
+from launch.study.service.inbox import DISK_FULL, QueueInbox
+from launch.study.service.starter import WorkerStarter
 from launch.study.submission import Submission
 
 # How long a waiting worker may be out of the plan; the sites' views differ for moments.
@@ -48,7 +48,7 @@ FULL_BYTES = 32 * 2**20
 
 
 @dataclass
-class Run:
+class RunningWorker:
     """The running worker. Times are monotonic.
 
     Attributes:
@@ -85,10 +85,10 @@ class Service:
 
     def __init__(
         self,
-        site: Site,
+        site: ServiceSite,
         service: str,
         relay: RelayQueue,
-        starter: Starter,
+        starter: WorkerStarter,
         log: Log,
         now: Callable[[], float] = time.monotonic,
     ):
@@ -99,8 +99,8 @@ class Service:
         self._starter = starter
         self._log = log
         self._now = now
-        self.inbox = Inbox(site, service, log, self._announce, now)
-        self.run: Run | None = None
+        self.inbox = QueueInbox(site, service, log, self._announce, now)
+        self.run: RunningWorker | None = None
         self._states: dict[str, dict[int, SiteState]] = {}
         self._online: set[str] = set()
         self._seats_read: set[str] = set()
@@ -257,7 +257,7 @@ class Service:
                 keys.symlink_to(f"../{folder.keys.name}")
             self._write_absent(submission)
             job = job._replace(environment=job.environment | {service_terms.ABSENT: str(self._absent_file)})
-            self.run = Run(submission, worker, self._starter.start(job, folder.output(number)), is_offer)
+            self.run = RunningWorker(submission, worker, self._starter.start(job, folder.output(number)), is_offer)
         except OSError as error:
             self.inbox.postpone(number, error)
             return
@@ -278,7 +278,7 @@ class Service:
     def _conclude_missed(self, number: int) -> None:
         self.inbox.conclude(number, "missed", "it ended without this site, and the relay no longer has its model")
 
-    def _observe(self, run: Run) -> None:
+    def _observe(self, run: RunningWorker) -> None:
         """Update whether the worker is past the rendezvous."""
         submission = run.submission
         phase, is_marked = run_keys.own_phase(self._relay, submission, run.worker)
@@ -291,7 +291,7 @@ class Service:
         is_fetching = run.fetching_s <= self._now() < run.fetching_s + FETCH_S
         run.is_busy = not run.is_offer and (not submission.needed or is_training or is_concluding or is_fetching)
 
-    def _supervise(self, run: Run, planned: int | None) -> None:
+    def _supervise(self, run: RunningWorker, planned: int | None) -> None:
         with contextlib.suppress(OSError):
             self._write_absent(run.submission)
         if run.is_offer:
@@ -316,7 +316,8 @@ class Service:
         if run is None or (code := run.process.poll()) is None:
             return
         self.run = None
-        inbox, folder = self.inbox, self._site.folder.run(run.number)
+        inbox = self.inbox
+        folder = self._site.folder.run(run.number)
         record = inbox.records[run.number]
         record.ended = time.time()
         if run.is_offer or record.state != "running":

@@ -26,10 +26,10 @@ from launch.hosts import nodes
 from launch.interrupts import Interrupts
 from launch.study import allowed, check, drafts, invitation, policy, relay_queue, seat
 from launch.study.relay_queue import RelayQueue
-from launch.study.service.admission import Site
+from launch.study.service.admission import ServiceSite
 from launch.study.service.folder import ServiceFolder
 from launch.study.service.loop import Service
-from launch.study.service.starter import Starter
+from launch.study.service.starter import WorkerStarter
 
 # Between two turns: with work in the queue, and without.
 ACTIVE_POLL_S = 0.2
@@ -109,7 +109,7 @@ def serve(
             access, run_key = access_of(site.settings, invited.worker)
             assert run_key is not None, "an invitation has the run key"
             with contextlib.closing(RelayQueue(drafts.relay_of(site.settings), access, run_key)) as relay:
-                _run(Service(site, service_id, relay, Starter(), log), site, log)
+                _run(Service(site, service_id, relay, WorkerStarter(), log), site, log)
     invitation.check_valid(invited, Path(file))
     return 0
 
@@ -121,7 +121,7 @@ def open_site(
     folder: ServiceFolder,
     root: str | None,
     own: Sequence[str],
-) -> Iterator[Site]:
+) -> Iterator[ServiceSite]:
     """The site with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         home = Path(temporary)
@@ -144,7 +144,7 @@ def open_site(
             for key, value in allowed.of_site(settings).items()
             if key.startswith("data.") or key in ("device", "privacy.identities")
         ]
-        yield Site(invited, settings, folder, home, root, [*inherited, *own])
+        yield ServiceSite(invited, settings, folder, home, root, [*inherited, *own])
 
 
 def _files_of(invited: invitation.Invitation) -> dict[str, str]:
@@ -161,7 +161,7 @@ def _check_own_settings(overrides: Sequence[str]) -> None:
             raise UsageError(f"--set {key}: the organiser's experiments decide this for all sites; leave it out")
 
 
-def introduce(site: Site, is_check: bool, log: Log) -> None:
+def introduce(site: ServiceSite, is_check: bool, log: Log) -> None:
     """Write the first policy, and say what it allows."""
     path = site.folder.policy
     if not path.exists():
@@ -179,7 +179,7 @@ def introduce(site: Site, is_check: bool, log: Log) -> None:
     )
 
 
-def _check(site: Site, log: Log) -> int:
+def _check(site: ServiceSite, log: Log) -> int:
     """The checks of `degan join --check`, with the invitation's experiment."""
     invited = site.invited
 
@@ -196,7 +196,7 @@ def _check(site: Site, log: Log) -> int:
     return check.run(site.settings, invited.worker, [], "", dry_run, log)
 
 
-def _run(service: Service, site: Site, log: Log) -> None:
+def _run(service: Service, site: ServiceSite, log: Log) -> None:
     with Interrupts() as interrupts, contextlib.closing(service):
         while not interrupts.count and time.time() < site.invited.until:
             seat.restore_secrets(site.secrets, _files_of(site.invited))

@@ -11,20 +11,20 @@ from pathlib import Path
 
 from launch import processes
 from launch.local import forks
-from launch.study.service.admission import Job
+from launch.study.service.admission import WorkerCommand
 
 # The fork server ends after this long without a worker, so that an idle site holds no torch.
 LINGER_S = 5.0
 
 
-class Starter:
+class WorkerStarter:
     """For the main thread only: a worker dies with the thread that has started it."""
 
     def __init__(self) -> None:
         self._server: tuple[processes.Child, forks.Client] | None = None
         self._used_s = 0.0
 
-    def start(self, job: Job, output: Path) -> processes.Process:
+    def start(self, job: WorkerCommand, output: Path) -> processes.Process:
         """Start a worker. The `pid` of a fork is 0 until the server has reported it. Raises OSError."""
         self._used_s = time.monotonic()
         with open(output, "ab") as file:

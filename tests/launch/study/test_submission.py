@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from launch.study.organiser import progress
 from launch.study.relay_queue import SiteState
 from launch.study.service import schedule
-from launch.study.submission import Index, InvalidRecordError, Submission, sign, verified_submission
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, sign, verified_submission
 
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 PUBLIC = KEY.public_key().public_bytes_raw().hex()
@@ -32,7 +32,7 @@ def test_the_organisers_record_passes():
         (sign(submitted(), Ed25519PrivateKey.from_private_bytes(bytes(32))), "forged"),
         (sign(submitted(), KEY).replace(b"seed: 1", b"seed: 2"), "altered"),
         (sign(submitted(), KEY).replace(b'"expires":100', b'"expires":900'), "altered"),
-        (sign(Index("s"), KEY), "forged"),
+        (sign(QueueIndex("s"), KEY), "forged"),
         (b"", "forged"),
         (sign(submitted(2), KEY), "replay"),
         (sign(msgspec.structs.replace(submitted(), study="t"), KEY), "another study"),
