@@ -103,7 +103,8 @@ def _exchange_addresses(meeting: Path, number: int, workers: int, url: str) -> l
     files = [meeting / str(other) for other in range(workers)]
     if missing := _await(files, ADDRESS_TIMEOUT_S):
         raise UsageError(
-            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {meeting}"
+            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {meeting}; "
+            "check that it has started, and that all nodes share this folder"
         )
     return [file.read_text() for file in files]
 

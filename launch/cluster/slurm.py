@@ -134,7 +134,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
     run = glance(folder) if any(folder.glob("w[0-9]*")) else None
     if run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values()):
         return 0
-    log.error(f"job {job} has ended before the run: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
+    log.error(f"job {job} ended before the run had finished: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
     return 1
 
 

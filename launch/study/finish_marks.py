@@ -142,7 +142,8 @@ def main() -> None:
             has_warned = False
         except (redis.RedisError, OSError) as error:
             if not has_warned and time.monotonic() - worked_s > WARN_AFTER_S:
-                print(f"the relay cannot save the queue and the sites' results for a restart: {error}", file=sys.stderr)
+                fix = "check its disk and its users.acl"
+                print(f"the relay cannot save its queue and marks for a restart: {error}; {fix}", file=sys.stderr)
                 has_warned = True
         time.sleep(POLL_S)
 

@@ -141,7 +141,7 @@ def read(path: Path) -> Invitation:
     content = re.sub(r"[ \t]+", " ", content)
     _, _, rest = content.partition(BEGIN)
     if not rest:
-        raise UsageError(f"{path}: this is not an invitation to a study; it has a line {BEGIN}")
+        raise UsageError(f"{path}: not an invitation: the line {BEGIN} is missing; name the organiser's file")
     if stat.S_IMODE(path.stat().st_mode) & 0o077:
         raise UsageError(f"{path}: others on this machine can read this secret; chmod 600 {path}")
     inner, end, _ = rest.partition(END)
@@ -157,7 +157,7 @@ def read(path: Path) -> Invitation:
         raise UsageError(f"{path}: a part of this invitation is missing or changed; ask for it again") from None
     names = [invitation.study, *invitation.files, *(invitation.code.files or [""] if invitation.code else ())]
     if any(not name or Path(name).name != name or not name.isprintable() for name in names):
-        raise UsageError(f"{path}: this invitation holds an unexpected file; ask for it again")
+        raise UsageError(f"{path}: this invitation has an invalid file name; ask the organiser for it again")
     check_valid(invitation, path)
     return invitation
 

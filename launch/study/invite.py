@@ -180,10 +180,12 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
         _save_key(folder, secrets.token_hex(32), log)
     tell_relay(experiment, folder, passwords, users)
     if has_new_key:
-        log.log(f"{site} is out, and its key opens nothing that is sent from now on")
+        log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
     else:
-        log.log(f"{site} is out; the others continue without it")
-        log.log("it keeps the run key, which opens whatever the relay's owner shows it; --new-key renews that")
+        log.log(f"{site} is locked out; the others continue without it")
+        log.log(
+            "it keeps the run key, which decrypts any traffic that the relay's owner gives it; --new-key renews that"
+        )
 
 
 def _warn_of_packages(code: str | None, log: Log) -> None:
@@ -211,4 +213,4 @@ def _seat_number(experiment: Experiment, site: str) -> int:
     if not experiment.seats and site.isdecimal() and int(site) < experiment.places:
         return int(site)
     known = ", ".join(experiment.seats) or f"0 to {experiment.places - 1}"
-    raise UsageError(f"--site {site}: no such seat in peers.seats; there are {known}")
+    raise UsageError(f"--site {site}: no such seat in peers.seats; expected one of {known}")

@@ -186,8 +186,8 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
     if given is None:
         if expected:
             raise UsageError(
-                f"the study starts from initial weights (sha256 {expected}); ask its leader for the file, and add "
-                "--init-from FILE"
+                f"the study starts from initial weights (sha256 {expected}); ask the organiser for the file, and "
+                "add --init-from FILE"
             )
         return []
     if not expected:
@@ -195,7 +195,7 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
     if (found := invitation.weights_sha256(given)) != expected:
         raise UsageError(
             f"--init-from {given}: its sha256 is {found}, and that of the study's initial weights {expected}; ask the "
-            "leader for the file"
+            "organiser for the file"
         )
     return [seat.override("init_from", str(Path(given).expanduser().absolute()))]
 
@@ -229,7 +229,7 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
     if experiment.bus.begin_with == 1 and (needed := _bus_of(invited).begin_with or experiment.workers) > 1:
         raise UsageError(
             f"bus.begin_with: the study has {needed}, so that no site trains its model alone; leave it out, or ask the "
-            "leader to change it for all sites"
+            "organiser to change it for all sites"
         )
 
 
@@ -246,7 +246,7 @@ def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log:
         return []
     log.warn(
         f"warning: bus.on_isolation stays {theirs.on_isolation}, as in the study: with {mine} this site could use up "
-        "the study's steps alone; only the leader can change it"
+        "the study's steps alone; only the organiser can change it"
     )
     return [f"bus.on_isolation={theirs.on_isolation}"]
 
@@ -261,10 +261,10 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
     steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
     if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
         return
-    other = "other code, initial weights or batch size than this invitation's"
+    other = "code, initial weights or a batch size that differ from this invitation's"
     if max(steps) >= experiment.run.steps:
         raise UsageError(f"{folder} holds the result of {other}; choose another --out")
-    log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; another --out begins again")
+    log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; use another --out to start over")
 
 
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
@@ -273,7 +273,7 @@ def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     # A site's folder that predates identities has none.
     is_older = found is None and not invited.identity
     if (folder / FILE).exists() and found != invited.study_identity and not is_older:
-        raise UsageError(f"{folder} holds a run of another study than this invitation's; choose another --out")
+        raise UsageError(f"{folder} holds a run of a different study; choose another --out")
 
 
 def _follow_seat_number(folder: Path, invited: invitation.Invitation, code: str | None) -> None:

@@ -60,7 +60,7 @@ ORGANISER_USER = "keeper"
 ORGANISER_ENTRY, MARKS = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
 DAYS = 3650
-NO_SITE_INVITED = "all invitations are void, and the leader reads with the login of a site; invite one"
+NO_SITE_INVITED = "no site is invited, and this command reads the relay with a site's login; invite one"
 
 
 def folder_of(file: str, out: str | None) -> Path:
@@ -161,11 +161,11 @@ def load(file: str, code: Code | None, overrides: Sequence[str] = ()) -> Experim
     fix = "write peers: {relay: rediss://host:6379, seats: 12}"
     if isinstance(experiment.peers, int) or len({node.place for node in nodes.nodes_of(experiment)}) > 1:
         raise UsageError(
-            f"peers: a relay is one Redis for all, and invitations need one; {fix}. "
+            f"peers: invitations need one relay for all sites, and the file names none; {fix}. "
             f"For a Redis at each site, python -m launch secure {file} makes each site's secrets"
         )
     if any(parse(url, "peers").scheme != "rediss" for url in experiment.peers):
-        raise UsageError(f"peers: the relay speaks only TLS; {fix}")
+        raise UsageError(f"peers: expected rediss://, because the relay requires TLS; {fix}")
     return experiment
 
 
@@ -198,7 +198,7 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
             folder / RELAY, {CA: authority.certificate, CERTIFICATE: certificate, KEY: key, nodes.CONF: conf}
         )
     except OSError as error:
-        raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove what is there") from None
+        raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove that folder, and repeat") from None
 
 
 def _update_address(node: Node, folder: Path, log: Log) -> None:
@@ -333,8 +333,8 @@ def save(
             del users[user_of(worker)]
     if others and not is_withdrawal and (moved := _locked_out(folder, users)):
         log.warn(
-            f"warning: {experiment.name} shares its seats with {', '.join(others)}, and has other ones; this locks "
-            f"{moved} out there; to run both, give each its own relay"
+            f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
+            f"locks {moved} out there; to run both, give each its own relay"
         )
     with using(folder):
         submissions = QueueFolder(folder).submissions()
@@ -389,7 +389,7 @@ def tell_relay(experiment: Experiment, folder: Path, passwords: dict[str, str], 
         with in_degans_words():
             cause = cause_of(error, address.url, access)
         raise UsageError(
-            f"the relay does not answer ({cause.seen}); the change holds from its next start with "
+            f"the relay does not answer ({cause.seen}); the change applies once it starts with "
             f"{folder / RELAY / nodes.USERS}, so copy that file if the relay is on another machine"
         ) from None
     finally:
@@ -402,7 +402,5 @@ def read_passwords(folder: Path, file: str) -> dict[str, str]:
     except (OSError, msgspec.DecodeError):
         passwords = {}
     if ORGANISER_ENTRY not in passwords:
-        raise UsageError(
-            f"{folder} has no secrets of a study; python -m launch relay {file} makes them in a new folder"
-        )
+        raise UsageError(f"{folder} is not a study's folder; python -m launch relay {file} creates one")
     return passwords

@@ -77,11 +77,11 @@ def test_the_packages_are_a_whole_degan(tmp_path):
 
 def test_a_wrong_mount_or_folder_is_one_line(tmp_path):
     for mount in ("pictures", "/pictures", "pictures:/data", "/a:/b:/c"):
-        with pytest.raises(UsageError, match=f"--mount {mount}: expected /HOST/PATH:/PATH"):
+        with pytest.raises(UsageError, match=f"--mount {mount}"):
             write(tmp_path / "new", mounts=[mount])
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="--out"):
         write(tmp_path)
-    with pytest.raises(UsageError, match="--gpus -1: expected a number of GPUs"):
+    with pytest.raises(UsageError, match="--gpus -1"):
         write(tmp_path / "new", gpus=-1)
     assert not (tmp_path / "new").exists()
 

@@ -80,14 +80,14 @@ def test_ctrl_c_gives_the_nodes_back_after_the_workers_have_saved(tmp_path):
 
 def test_wrong_words_are_one_line(tmp_path):
     for more, line in (
-        ({"cluster": "Para vance"}, "--cluster Para vance: expected the name"),
-        ({"walltime": "2h"}, "--walltime 2h: expected HH:MM:SS"),
-        ({"walltime": "00:05:00"}, "more than 5 minutes"),
-        ({"network": "10ms"}, "--network 10ms: expected DELAY,RATE"),
+        ({"cluster": "Para vance"}, "--cluster Para vance"),
+        ({"walltime": "2h"}, "--walltime 2h"),
+        ({"walltime": "00:05:00"}, "--walltime 00:05:00"),
+        ({"network": "10ms"}, "--network 10ms"),
     ):
         with pytest.raises(UsageError, match=line):
             write(tmp_path / "new.py", **more)
     (tmp_path / "old.py").touch()
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="old.py.*--out"):
         write(tmp_path / "old.py")
     assert not (tmp_path / "new.py").exists()

@@ -42,16 +42,16 @@ def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
 
 def test_wrong_names_and_mounts_are_one_line(tmp_path):
     for more, line in (
-        ({"name": "Eight"}, "name: Eight cannot name a Job"),
-        ({"gpus": -1}, "--gpus -1: expected a number of GPUs"),
-        ({"mounts": ["pictures"]}, "--mount pictures: expected CLAIM:/PATH"),
-        ({"mounts": ["pictures:data"]}, "expected CLAIM:/PATH"),
-        ({"mounts": ["a:/data", "b:/data"]}, "--mount b:/data: a is at /data already"),
+        ({"name": "Eight"}, "name: Eight"),
+        ({"gpus": -1}, "--gpus -1"),
+        ({"mounts": ["pictures"]}, "--mount pictures:"),
+        ({"mounts": ["pictures:data"]}, "--mount pictures:data"),
+        ({"mounts": ["a:/data", "b:/data"]}, "--mount b:/data"),
     ):
         with pytest.raises(UsageError, match=line):
             write(tmp_path / "new.yaml", **more)
     (tmp_path / "old.yaml").touch()
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="old.yaml.*--out"):
         write(tmp_path / "old.yaml")
     assert not (tmp_path / "new.yaml").exists()
 

@@ -61,7 +61,7 @@ def test_a_job_that_is_still_in_the_queue_is_not_submitted_again(tmp_path, monke
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     assert write(out, is_submitted=True) == 0
     queue.write_text("7\n")
-    with pytest.raises(UsageError, match=rf"job 7 of {out} is still in the queue; wait for its end, or scancel 7"):
+    with pytest.raises(UsageError, match=rf"{out}.*scancel 7"):
         resume(out)
     # A command that waits does so for the job that is there; it ends without a finished run.
     queue.write_text("7\n")
@@ -109,12 +109,12 @@ def test_own_code_lies_beside_the_job(tmp_path):
 
 def test_a_job_that_cannot_be_written_or_submitted(tmp_path, monkeypatch):
     write(tmp_path / "run")
-    with pytest.raises(UsageError, match=r"is not empty; .* resume its job: --resume"):
+    with pytest.raises(UsageError, match=r"--out.*--resume"):
         write(tmp_path / "run")
-    with pytest.raises(UsageError, match="'gpu' is not an option; write --partition=gpu"):
+    with pytest.raises(UsageError, match="--sbatch: 'gpu'"):
         write(tmp_path / "new", "--partition gpu")
     monkeypatch.setenv("PATH", "")
-    with pytest.raises(UsageError, match="sbatch is not on PATH"):
+    with pytest.raises(UsageError, match="sbatch.*PATH"):
         write(tmp_path / "new", is_submitted=True)
     assert not (tmp_path / "new").exists()
 

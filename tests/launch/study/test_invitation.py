@@ -46,11 +46,11 @@ def test_a_whole_invitation_is_read_in_any_form(tmp_path, change):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda text: text[: len(text) // 2], "a part of this invitation is missing or changed"),
+        (lambda text: text[: len(text) // 2], "missing or changed"),
         (lambda text: text.replace(BEGIN + "\n", BEGIN + "\nAAAA"), "missing or changed"),
         (lambda text: "\n".join(text.splitlines()[:5] + text.splitlines()[6:]), "missing or changed"),
-        (lambda text: text.replace(BEGIN, ""), "this is not an invitation to a study"),
-        (lambda text: "", "this is not an invitation to a study"),
+        (lambda text: text.replace(BEGIN, ""), BEGIN),
+        (lambda text: "", BEGIN),
     ],
 )
 def test_a_damaged_one_is_refused_in_one_line(tmp_path, change, words):
@@ -61,25 +61,25 @@ def test_a_damaged_one_is_refused_in_one_line(tmp_path, change, words):
 
 
 def test_a_secret_that_others_can_read_is_refused_and_so_is_one_that_has_ended(tmp_path):
-    with pytest.raises(UsageError, match="others on this machine can read this secret; chmod 600"):
+    with pytest.raises(UsageError, match="chmod 600"):
         read(saved(tmp_path, INVITED.text(), 0o644))
     ended = Invitation("lungs", "hamburg", 3, time.time() - 1, "", {})
-    with pytest.raises(UsageError, match="this invitation expired on"):
+    with pytest.raises(UsageError, match="expired"):
         read(saved(tmp_path, ended.text()))
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["invite", "study.yaml", "--site", "hamburg"], "study.study has no secrets of a study"),
+        (["invite", "study.yaml", "--site", "hamburg"], "study.study"),
         (
             ["invite", "study.yaml", "--site", "rome"],
-            "--site rome: no such seat in peers.seats; there are hamburg, berlin",
+            "--site rome",
         ),
-        (["invite", "study.yaml", "--site", "berlin", "--days", "0"], "--days 0: expected 1 to"),
-        (["join", "nothing.invite"], "there is no such file"),
-        (["relay", "study.yaml", "--memory", "much"], "--memory much: expected"),
-        (["relay", "hosts.yaml"], "a relay is one Redis for all"),
+        (["invite", "study.yaml", "--site", "berlin", "--days", "0"], "--days 0"),
+        (["join", "nothing.invite"], "nothing.invite"),
+        (["relay", "study.yaml", "--memory", "much"], "--memory much"),
+        (["relay", "hosts.yaml"], "peers: "),
     ],
 )
 def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
