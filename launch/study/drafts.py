@@ -71,9 +71,14 @@ def drafts_of(
     if code is not None and sum(map(len, code.files.values())) > invitation.MOST_BYTES:
         raise UsageError(f"{code.option}: expected at most 4 MB; keep data and weights out of the Python files")
     of_study = allowed.of_site(study)
+    resets = _resets_for_script(study, [*overrides, *points[0].settings]) if code and code.is_script else []
+    if resets:
+        log.log(
+            "the script replaces the study's networks, data, optimiser and evaluation; a round is one of its passes"
+        )
     drafts = []
     for point in points:
-        experiment = _with_defaults(study_folder.load(file, code, [*overrides, *point.settings]))
+        experiment = _with_defaults(study_folder.load(file, code, [*resets, *overrides, *point.settings]))
         _check(experiment, study, of_study)
         weights = None
         if experiment.init_from and kind == TRAIN:
@@ -87,6 +92,17 @@ def drafts_of(
     if kind == TRAIN and _needed(first):
         log.log(f"training needs {_needed(first)} of the {first.workers} sites, and includes all that are ready")
     return drafts
+
+
+def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]:
+    """The overrides that remove what a study's file says about degan's own training loop."""
+    if study.is_script:
+        return []
+    resets = ["data={name: own}", "optimiser={}", "device=auto"]
+    resets += ["run.evaluate_every=0", "run.snapshot_every=0", "run.keep_best=false", "run.patience=null"]
+    keeps_mode = not any(one.partition("=")[0].strip() in ("mode", "mode.name") for one in overrides)
+    of_mode = {"local_steps": "1", "local_time_s": "null"} if keeps_mode else {}
+    return resets + [f"mode.{key}={value}" for key, value in of_mode.items() if key in study.mode.__struct_fields__]
 
 
 def _with_defaults(experiment: Experiment) -> Experiment:

@@ -67,9 +67,11 @@ def _number_of(which: str, records: dict[int, ExperimentRecord]) -> int:
     if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
         return int(which)
     waiting = {number: record.request for number, record in records.items() if record.request is not None}
-    for number, request in waiting.items():
-        if len(which) >= MIN_DIGEST and request.digest.startswith(which.lower()):
-            return number
+    found = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
+    if found and len(which) >= MIN_DIGEST:
+        if any(waiting[number] != waiting[found[0]] for number in found):
+            raise UsageError(f"{which}: {_named(found)} have this code, and send different data; name one by number")
+        return found[0]
     known = f"waiting: {_named(list(waiting))}" if waiting else "none is waiting"
     raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
 
@@ -103,7 +105,7 @@ def _show(folder: ServiceFolder, target: str, records: dict[int, ExperimentRecor
             log.show(f"It would also send `{name}`: {what}.")
         if request.digest:
             _show_code(folder, request, log)
-        command = f"python -m launch approve {shlex.quote(target)} {request.digest[:16] or first}"
+        command = f"python -m launch approve {shlex.quote(target)} {first}"
         log.show(f"To approve: {command}\nTo decline: {command} --decline")
 
 
@@ -118,6 +120,7 @@ def _show_code(folder: ServiceFolder, request: ApprovalRequest, log: Log) -> Non
         log.show(f"degan uses these names of it: {code.names[1:]}")
     for key, value in request.arguments.items():
         log.show(f"It gets {key}: {value}")
+    log.show(f"Its digest for the policy is {request.digest}.")
     log.show(f"This code is saved in {copy}. It would run with your rights, and could read and send whatever you can.")
 
 

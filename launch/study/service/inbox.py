@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 
 import msgspec
+import redis
 
 from degan.errors import UsageError
 from degan.utils.logs import Log
@@ -114,8 +115,10 @@ class QueueInbox:
                 self._to_retry.add(number)
         except OSError as error:
             self.postpone(number, error)
-        except (UsageError, SyntaxError, ValueError, RecursionError) as error:
-            decide("declined", "the site cannot read it; the site's log has the cause", str(error))
+        except redis.RedisError:
+            raise
+        except Exception as error:  # No experiment may end the service, and with it the queue.
+            decide("declined", "the site cannot read it; the site's log has the cause", repr(error))
         else:
             if isinstance(outcome, WorkerCommand):
                 if record.state not in ("accepted", "running"):

@@ -20,6 +20,7 @@ from degan.settings.peers_wording import in_degans_words
 from degan.settings.security import USER
 from degan.storage.runs import lock, protection
 from degan.storage.runs.outgoing import disclosure
+from degan.utils.command_names import INVITED
 from degan.utils.logs import LOG, Log
 from launch import processes
 from launch.hosts import nodes
@@ -191,7 +192,10 @@ def _check(site: ServiceSite, log: Log) -> int:
         words = seat.worker_arguments(
             invited.worker, site.secrets / FILE, site.secrets / "check", overrides, None, site.settings
         )
-        return processes.start([sys.executable, "-m", "degan.worker", *words, "--dry-run"], None, None).wait()
+        command = [sys.executable, "-m", "degan.worker", *words, "--dry-run"]
+        return processes.start(
+            command, None, None, environment=processes.environment_for_degan() | {INVITED: ""}
+        ).wait()
 
     return check.run(site.settings, invited.worker, [], "", dry_run, log)
 

@@ -8,7 +8,7 @@ import datetime
 import errno
 import functools
 import json
-import shlex
+import re
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -45,6 +45,12 @@ classifier: {{name: mlp}}
 mode: {{name: federated}}
 """
 CODE = "open('ran', 'w')\ndef classifier(): ...\n"
+ALGORITHM = """\
+from degan.modes.federated import Federated
+class Mine(Federated):
+    rate: float = 1.0
+    file: str = ""
+"""
 
 
 class Worker:
@@ -215,7 +221,7 @@ def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, ca
     assert main(["approve", "a.invite"]) == 0
     shown = capsys.readouterr().out
     assert "def classifier" in shown
-    assert main(["approve", *shlex.split(shown.splitlines()[-2])[-2:]]) == 0
+    assert main(["approve", "a.invite", re.findall(r"policy is (\w+)", shown)[0]]) == 0
     assert main(["approve", "c.invite", "1", "--decline"]) == 0
     study.turn()
     assert (study.states(2), study.running()) == ("accepted waiting declined", {})
@@ -231,16 +237,27 @@ def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, ca
 
 def test_the_approval_of_a_script_covers_its_arguments(study):
     Path(FILE).write_text(
-        Path(FILE).read_text().replace("data: {name: digits}", "data: {name: digits}\nrun: {steps: 2}")
+        Path(FILE)
+        .read_text()
+        .replace("data: {name: digits}", "data: {name: digits, batch_size: 4}\nrun: {steps: 2, evaluate_every: 1}")
     )
     Path("train.py").write_text("import degan\n")
     study.serve("a")
-    own = ["--set", "data={name: own}", "--set", "classifier={name: script}", "--script", "train.py", "--"]
+    own = ["--script", "train.py", "--"]
     study.submit(*own, "--epochs", "1")
     assert main(["approve", "a.invite", "1"]) == 0
     study.submit(*own, "--epochs", "1")
     study.submit(*own, "--read", "/etc/passwd")
     assert [study.states(number).split()[0] for number in (1, 2, 3)] == ["accepted", "accepted", "waiting"]
+
+
+def test_the_approval_of_an_algorithm_covers_its_text_and_not_its_numbers(study):
+    Path("mine.py").write_text(ALGORITHM)
+    study.serve("a")
+    study.submit("--code", "mine.py", "--grid", "mode.rate=1,2", "--grid", "mode.file=a,b")
+    assert main(["approve", "a.invite", "1"]) == 0
+    study.turn()
+    assert [study.states(number).split()[0] for number in (1, 2, 3, 4)] == ["accepted", "waiting"] * 2
 
 
 def test_the_policy_decides_and_also_stops_a_running_experiment(study):
