@@ -1,4 +1,4 @@
-"""`python -m launch slurm FILE`: a run as a job of Slurm, which stops in time, is queued again, and goes on."""
+"""`python -m launch slurm FILE`: a run as a Slurm job that saves before its time limit, and is requeued."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def run(
     is_awaited: bool = False,
     resume: bool = False,
 ) -> int:
-    """Write the job, and submit it where asked; returns the exit code.
+    """Write the job, and submit it if asked; returns the exit code.
 
     Args:
         out: the run folder, on a file system that the nodes share.
         sbatch: more options of sbatch, such as `--partition=gpu --time=8:00:00`.
-        code: a file of own networks and data.
-        is_awaited: return when the job has left the queue, with 1 where the run is not finished then.
+        code: a file with custom networks and data.
+        is_awaited: return when the job has left the queue, with 1 if the run is unfinished.
         resume: submit the job that is in the folder again.
 
     Raises:
-        UsageError: the folder has a run already, or Slurm is not there or refuses the job.
+        UsageError: the folder has a run already, or Slurm is missing or refuses the job.
     """
     experiment = experiment_of(file, workers, overrides, code)
     folder = run_folder(out, experiment.name).absolute()
@@ -66,20 +66,20 @@ def run(
         log.show(f"job {before} is still in the queue; its output is {folder / OUTPUT}")
         return _wait(before, folder, log)
     if folder.exists() and any(folder.iterdir()):
-        go_on = ", or resume its job: --resume" if script.exists() else ""
-        raise UsageError(f"{folder} is not empty; choose another --out{go_on}")
+        resume_hint = ", or resume its job: --resume" if script.exists() else ""
+        raise UsageError(f"{folder} is not empty; choose another --out{resume_hint}")
     options = processes.words_of("--sbatch", sbatch)
-    if strange := [option for option in options if not option.startswith("-")]:
-        raise UsageError(f"--sbatch: {strange[0]!r} is not an option; write --partition=gpu, with an equals sign")
-    own = code_option.parcel(code, experiment)
+    if not_options := [option for option in options if not option.startswith("-")]:
+        raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
+    parcel = code_option.parcel(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
     settings = degan.settings.changed(experiment, peers=experiment.places)
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
-    for name, content in own.files.items():
+    for name, content in parcel.files.items():
         (folder / name).write_text(content, encoding="utf-8")
-    text = script_of(experiment, folder, options, own.words(str(folder)))
+    text = script_of(experiment, folder, options, parcel.words(str(folder)))
     write_whole(script, text, mode=0o755)
     if not is_submitted:
         log.show(f"sbatch {shlex.quote(str(script))}")
@@ -108,12 +108,12 @@ def script_of(
 
 
 def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:
-    """Submit a job, and wait for it where asked. Raises UsageError."""
+    """Submit a job, and wait for it if asked. Raises UsageError."""
     ended = processes.run(["sbatch", "--parsable", str(script)])
     if ended.code:
         raise UsageError(f"sbatch refuses {script}: {' '.join(ended.errors.split()) or ended.code}")
     job = ended.output.strip().partition(";")[0]
-    # The tasks will meet there.
+    # The tasks exchange their addresses there.
     (folder / batch.NODES / f"{job}-0").mkdir(parents=True, exist_ok=True)
     log.show(f"submitted as job {job}; its output is {folder / OUTPUT}")
     return _wait(job, folder, log) if is_awaited else 0
@@ -134,7 +134,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
     run = glance(folder) if any(folder.glob("w[0-9]*")) else None
     if run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values()):
         return 0
-    log.error(f"job {job} has ended before the run: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
+    log.error(f"job {job} ended before the run had finished: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
     return 1
 
 
@@ -145,6 +145,6 @@ def _queued_job(folder: Path) -> str | None:
 
 
 def _is_queued(job: str) -> bool:
-    """Whether Slurm still has a job, running or waiting; True where it does not answer."""
-    said = processes.run(["squeue", "--noheader", "--jobs", job])
-    return bool(said.output.strip()) or said.code != 0 and "Invalid job id" not in said.errors
+    """Whether Slurm still has a job, running or waiting; True if it does not answer."""
+    answer = processes.run(["squeue", "--noheader", "--jobs", job])
+    return bool(answer.output.strip()) or answer.code != 0 and "Invalid job id" not in answer.errors

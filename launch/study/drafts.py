@@ -26,7 +26,7 @@ from launch.study.kinds import TRAIN
 from launch.study.policy import sites_at_start
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
-from launch.study.submission import Index, Submission
+from launch.study.submission import QueueIndex, Submission
 from launch.sweep.grid import Cell
 
 # A run's name has at most 64 characters, with the experiment's number.
@@ -71,9 +71,14 @@ def drafts_of(
     if code is not None and sum(map(len, code.files.values())) > invitation.MOST_BYTES:
         raise UsageError(f"{code.option}: expected at most 4 MB; keep data and weights out of the Python files")
     of_study = allowed.of_site(study)
+    resets = _resets_for_script(study, [*overrides, *points[0].settings]) if code and code.is_script else []
+    if resets:
+        log.log(
+            "the script replaces the study's networks, data, optimiser and evaluation; a round is one of its passes"
+        )
     drafts = []
     for point in points:
-        experiment = _with_defaults(study_folder.load(file, code, [*overrides, *point.settings]))
+        experiment = _with_defaults(study_folder.load(file, code, [*resets, *overrides, *point.settings]))
         _check(experiment, study, of_study)
         weights = None
         if experiment.init_from and kind == TRAIN:
@@ -87,6 +92,17 @@ def drafts_of(
     if kind == TRAIN and _needed(first):
         log.log(f"training needs {_needed(first)} of the {first.workers} sites, and includes all that are ready")
     return drafts
+
+
+def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]:
+    """The overrides that remove what a study's file says about degan's own training loop."""
+    if study.is_script:
+        return []
+    resets = ["data={name: own}", "optimiser={}", "device=auto"]
+    resets += ["run.evaluate_every=0", "run.snapshot_every=0", "run.keep_best=false", "run.patience=null"]
+    keeps_mode = not any(one.partition("=")[0].strip() in ("mode", "mode.name") for one in overrides)
+    of_mode = {"local_steps": "1", "local_time_s": "null"} if keeps_mode else {}
+    return resets + [f"mode.{key}={value}" for key, value in of_mode.items() if key in study.mode.__struct_fields__]
 
 
 def _with_defaults(experiment: Experiment) -> Experiment:
@@ -127,7 +143,7 @@ def _needed(experiment: Experiment) -> int:
     )
 
 
-def store(drafts: Sequence[Draft], queue: QueueFolder, index: Index, now: float, days: int) -> list[Submission]:
+def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: float, days: int) -> list[Submission]:
     """Number and sign the drafts; the caller commits the index. Raises as `QueueFolder`."""
     paths = {path for draft in drafts if draft.weights for path in (draft.weights, draft.weights.with_name(MANIFEST))}
     digests = {path: queue.attach(path.read_bytes()) for path in paths if path.is_file()}
@@ -170,7 +186,8 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     """
     try:
         plain = invitation.parsed(submission.settings)
-        mode, has_names = plain["mode"]["name"], all("#" in url for url in plain["peers"])
+        mode = plain["mode"]["name"]
+        has_names = all("#" in url for url in plain["peers"])
     except (KeyError, TypeError):
         raise UsageError("the settings have no mode.name or no peers") from None
     peers = [f"{relay_url}#{seat}" if has_names else relay_url for seat in submission.seats]

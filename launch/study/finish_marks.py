@@ -1,10 +1,8 @@
-"""`python -m launch.study.finish_marks`, beside a relay and in its folder: the sites' marks of a finished study survive
-it.
+"""`python -m launch.study.finish_marks` runs in a relay's folder, and saves what must survive a restart of the relay.
 
-Without them, late sites at a restarted relay could not know that the study is over, and would train a second model.
-A mark is an encrypted digest of the settings (`degan.runtime.final_model`). The sites' encrypted reports for the leader
-(`degan.worker.site_report`) are kept in the same way. So is the encrypted queue (`launch.study.relay_queue`). Nothing
-else of the relay goes to its disk.
+That is the sites' marks (`degan.runtime.final_model`), their reports (`degan.worker.site_report`) and the queue
+(`launch.study.relay_queue`), all encrypted. Nothing else is written to the relay's disk. Without the marks, late sites
+at a restarted relay could not know that an experiment is over, and would train a second model.
 """
 
 from __future__ import annotations
@@ -34,8 +32,8 @@ USER = "marks"
 PATTERN = "degan:*:finished"
 RIGHTS = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
-# A relay that has not answered for so long is reported.
-PATIENCE_S = 30.0
+# A relay that has not answered for this long is reported.
+WARN_AFTER_S = 30.0
 
 
 class Login(msgspec.Struct, frozen=True):
@@ -45,17 +43,19 @@ class Login(msgspec.Struct, frozen=True):
     password: str
 
 
-class Keeper:
+class MarkKeeper:
     """Copies the marks from the file to the relay once, and from then on from the relay to the file."""
 
     def __init__(self, client: Any, file: Path):
-        self._client, self._file, self._is_restored = client, file, False
+        self._client = client
+        self._file = file
+        self._is_restored = False
         self._saved: dict[str, bytes] = {}
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._saved = msgspec.json.decode(file.read_bytes(), type=dict[str, bytes])
 
     def turn(self) -> None:
-        """One look. Raises redis.RedisError, OSError."""
+        """Poll once. Raises redis.RedisError, OSError."""
         if not self._is_restored:
             for key, mark in self._saved.items():
                 self._client.set(key, mark, nx=True)
@@ -123,24 +123,28 @@ class QueueKeeper:
 
 
 def main() -> None:
-    """Keep the marks until the relay ends, which ends this process too."""
+    """Run until the relay ends, which ends this process too."""
     login = msgspec.json.decode(Path(LOGIN).read_bytes(), type=Login)
     # The argument is the port of `degan relay --port`.
     url = re.sub(r":\d+(?=/|$)", f":{sys.argv[1]}", login.url) if any(sys.argv[1:]) else login.url
     client = make_client(url, Access(USER, login.password, CA, CERTIFICATE, KEY))
-    keeper, queue_keeper = Keeper(client, Path(MARKS)), QueueKeeper(client, Path(QUEUE))
-    worked_s, has_said = time.monotonic(), False
+    mark_keeper = MarkKeeper(client, Path(MARKS))
+    queue_keeper = QueueKeeper(client, Path(QUEUE))
+    worked_s = time.monotonic()
+    has_warned = False
     while True:
         try:
-            keeper.turn()
+            mark_keeper.turn()
             # The users of an older study have no rights to a queue until the organiser submits one.
             with contextlib.suppress(redis.exceptions.NoPermissionError):
                 queue_keeper.turn()
-            worked_s, has_said = time.monotonic(), False
+            worked_s = time.monotonic()
+            has_warned = False
         except (redis.RedisError, OSError) as error:
-            if not has_said and time.monotonic() - worked_s > PATIENCE_S:
-                print(f"the relay cannot save the queue and the sites' results for a restart: {error}", file=sys.stderr)
-                has_said = True
+            if not has_warned and time.monotonic() - worked_s > WARN_AFTER_S:
+                fix = "check its disk and its users.acl"
+                print(f"the relay cannot save its queue and marks for a restart: {error}; {fix}", file=sys.stderr)
+                has_warned = True
         time.sleep(POLL_S)
 
 

@@ -1,4 +1,4 @@
-"""`invite`: the leader of a study lets a site in, or locks it out."""
+"""`degan invite`: the organiser of a study writes a site's invitation, or withdraws it."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from launch.study.study_code import Code
 from launch.study.study_folder import (
     DAYS,
     IDENTITY,
-    KEEPERS,
     MARKS,
+    ORGANISER_ENTRY,
     PASSWORDS,
     authority_of,
     folder_of,
@@ -55,7 +55,7 @@ def invite(
     """Write the invitation of a site.
 
     Args:
-        site: the name of its seat, or the number where the seats have no names.
+        site: the name of its seat, or the number if the seats have no names.
         out: the file; None for one with the name of the site.
         study: the folder of the study; None for the one beside the experiment.
         days: how long the invitation is valid.
@@ -101,7 +101,7 @@ def _write_invitation(
     if experiment.init_from:
         check_weights_complete(experiment.init_from)
     weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
-    worker = _seat(experiment, site)
+    worker = _seat_number(experiment, site)
     passwords = read_passwords(folder, file)
     if has_new_key:
         passwords = _without_sites(passwords)
@@ -162,16 +162,16 @@ def _write_invitation(
 
 
 def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
-    """Lock the seat of a site: its connections end at once, and the others go on without it after its lease.
+    """Lock a site out: its connections close at once, and the others continue once its lease has expired.
 
     Raises:
         UsageError: there is no such site, or the relay does not answer.
     """
     experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
-    # A site that has been taken off the list of seats is still known by its password.
-    is_known = site in passwords and site not in (KEEPERS, MARKS)
-    passwords.pop(site if is_known else seats_of(experiment)[_seat(experiment, site)], None)
+    # A site that has been removed from the seats is still known by its password.
+    is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS)
+    passwords.pop(site if is_known else seats_of(experiment)[_seat_number(experiment, site)], None)
     if has_new_key:
         passwords = _without_sites(passwords)
 
@@ -180,10 +180,12 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
         _save_key(folder, secrets.token_hex(32), log)
     tell_relay(experiment, folder, passwords, users)
     if has_new_key:
-        log.log(f"{site} is out, and its key opens nothing that is sent from now on")
+        log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
     else:
-        log.log(f"{site} is out; the others continue without it")
-        log.log("it keeps the run key, which opens whatever the relay's owner shows it; --new-key renews that")
+        log.log(f"{site} is locked out; the others continue without it")
+        log.log(
+            "it keeps the run key, which decrypts any traffic that the relay's owner gives it; --new-key renews that"
+        )
 
 
 def _warn_of_packages(code: str | None, log: Log) -> None:
@@ -195,7 +197,7 @@ def _warn_of_packages(code: str | None, log: Log) -> None:
 
 
 def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
-    return {name: password for name, password in passwords.items() if name in (KEEPERS, MARKS)}
+    return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS)}
 
 
 def _save_key(folder: Path, run_key: str, log: Log) -> None:
@@ -204,11 +206,11 @@ def _save_key(folder: Path, run_key: str, log: Log) -> None:
     log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
 
 
-def _seat(experiment: Experiment, site: str) -> int:
+def _seat_number(experiment: Experiment, site: str) -> int:
     """The number of a seat. Raises UsageError: there is no such seat."""
     if site in experiment.seats:
         return experiment.seats.index(site)
     if not experiment.seats and site.isdecimal() and int(site) < experiment.places:
         return int(site)
     known = ", ".join(experiment.seats) or f"0 to {experiment.places - 1}"
-    raise UsageError(f"--site {site}: no such seat in peers.seats; there are {known}")
+    raise UsageError(f"--site {site}: no such seat in peers.seats; expected one of {known}")

@@ -1,4 +1,4 @@
-"""`join`: one command for a site with an invitation. It says what will leave the site, and trains with the others."""
+"""`degan join`: a site lists what it will send, and trains the experiment of its invitation with the other sites."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from launch.interrupts import handling
 from launch.local import pages
 from launch.study import check, invitation, seat, study_code
 
-# Signals within this time are one request that has come on several ways.
+# Signals within this time count as one request that was delivered by several routes.
 SAME_REQUEST_S = 1.0
-# The values of `bus.on_isolation`, by how long a site trains alone with them.
-ALONE = ("wait", "stop", "go_on")
+# The values of `bus.on_isolation`, ordered by how long they let a site train alone.
+ISOLATION_ORDER = ("wait", "stop", "go_on")
 
 
 def run(
@@ -55,12 +55,12 @@ def run(
     """Take the seat of an invitation; returns the exit code of the worker.
 
     Args:
-        root: the folder with the site's own data; None where the experiment needs none.
+        root: the folder with the site's own data; None if the experiment needs none.
         out: the run folder; None for one with the names of the study and the site.
         overrides: more settings of this site, as `a.b=c`.
-        code: the file with the networks or the data, where the experiment needs one.
+        code: the file with the networks or the data, if the experiment needs one.
         is_check: only check that the site could take part.
-        init_from: the study's initial weights, where it has some.
+        init_from: the study's initial weights, if it has any.
         labels: the site's names of classes, as `SPELLING=CLASS`.
         script_words: this site's arguments of the study's script, which follow the study's own.
         page: a file for the page of the site's approver.
@@ -74,9 +74,9 @@ def run(
         files = {**invited.files, FILE: invited.settings}
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
-        code, unread = _code(invited, code, log)
+        code, unread = _resolve_code(invited, code, log)
         given = seat.study_overrides(invited, Path(secrets), root)
-        own = [*overrides, *seat.label_overrides(labels), *_weights(invited, init_from, overrides)]
+        own = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
         mine = [*given, *own]
         try:
             experiment = degan.settings.load(settings, mine, code=code)
@@ -91,7 +91,7 @@ def run(
             mine += kept
             experiment = degan.settings.load(settings, mine, code=code)
         as_invited = _as_invited(settings, given, code) if own else None
-        changed = _changed(experiment, as_invited) if as_invited else []
+        changed = _changed_keys(experiment, as_invited) if as_invited else []
         _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
         _check_inputs(folder, invited, experiment, log)
@@ -120,14 +120,14 @@ def run(
 
         if changed:
             log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
-        _keep_seat(folder, invited, code)
-        code_of_worker = _wait(
+        _follow_seat_number(folder, invited, code)
+        exit_code = _wait(
             [*command, "--resume", "latest", *own_words],
             invited.until,
             changed,
             tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
-        if code_of_worker == 0 and (folder / FILE).exists():
+        if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)
             end = events.end_of_worker(folder / f"w{invited.worker}")
             if end is not None and end.name == "stopped":
@@ -135,7 +135,7 @@ def run(
             elif line := next_command.after_finish(folder, experiment, code):
                 log.log(line)
         invitation.check_valid(invited, Path(file))
-        return code_of_worker
+        return exit_code
 
 
 def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
@@ -147,8 +147,8 @@ def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
     log.log(f"{path} has all this as a page for whoever approves the study.")
 
 
-def _code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
-    """The site's `--code`; and, where it is the study's and must not run yet, what the site has to do first.
+def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
+    """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
         UsageError: the site has named other code than the study's.
@@ -177,8 +177,8 @@ def _describe_script(code: study_code.Code, experiment: Experiment, own_words: S
         log.log(line)
 
 
-def _weights(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
-    """The setting for the study's initial weights. Raises UsageError: they are missing, or others."""
+def _weights_override(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
+    """The override for the study's initial weights. Raises UsageError: they are missing, or have another digest."""
     for key, _, value in (one.partition("=") for one in overrides):
         if key.strip() == "init_from" and given is None:
             given = str(degan.settings.parse(value))
@@ -186,8 +186,8 @@ def _weights(invited: invitation.Invitation, given: str | None, overrides: Seque
     if given is None:
         if expected:
             raise UsageError(
-                f"the study starts from initial weights (sha256 {expected}); ask its leader for the file, and add "
-                "--init-from FILE"
+                f"the study starts from initial weights (sha256 {expected}); ask the organiser for the file, and "
+                "add --init-from FILE"
             )
         return []
     if not expected:
@@ -195,21 +195,21 @@ def _weights(invited: invitation.Invitation, given: str | None, overrides: Seque
     if (found := invitation.weights_sha256(given)) != expected:
         raise UsageError(
             f"--init-from {given}: its sha256 is {found}, and that of the study's initial weights {expected}; ask the "
-            "leader for the file"
+            "organiser for the file"
         )
     return [seat.override("init_from", str(Path(given).expanduser().absolute()))]
 
 
 def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
-    """The experiment without the site's own settings; None where it is incomplete without them."""
+    """The experiment without the site's own settings; None if it is incomplete without them."""
     try:
         return degan.settings.load(settings, given, code=code)
     except UsageError:
         return None
 
 
-def _changed(experiment: Experiment, as_invited: Experiment) -> list[str]:
-    """The settings on which all sites must agree, and in which this one departs from its invitation."""
+def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
+    """The settings on which all sites must agree, and in which this site differs from its invitation."""
     invited = degan.settings.between_workers(as_invited)
     return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
 
@@ -229,52 +229,55 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
     if experiment.bus.begin_with == 1 and (needed := _bus_of(invited).begin_with or experiment.workers) > 1:
         raise UsageError(
             f"bus.begin_with: the study has {needed}, so that no site trains its model alone; leave it out, or ask the "
-            "leader to change it for all sites"
+            "organiser to change it for all sites"
         )
 
 
 def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
-    """The override that restores the study's `bus.on_isolation`, where the site's would let it train alone longer.
+    """The override that restores the study's `bus.on_isolation`, if the site's would let it train alone longer.
 
     This is no error, because a site that never loses its peers trains the same with either value.
     """
-    theirs, mine = _bus_of(invited), experiment.bus.on_isolation
-    if (theirs.begin_with or experiment.workers) == 1 or ALONE.index(mine) <= ALONE.index(theirs.on_isolation):
+    theirs = _bus_of(invited)
+    mine = experiment.bus.on_isolation
+    if (theirs.begin_with or experiment.workers) == 1 or ISOLATION_ORDER.index(mine) <= ISOLATION_ORDER.index(
+        theirs.on_isolation
+    ):
         return []
     log.warn(
         f"warning: bus.on_isolation stays {theirs.on_isolation}, as in the study: with {mine} this site could use up "
-        "the study's steps alone; only the leader can change it"
+        "the study's steps alone; only the organiser can change it"
     )
     return [f"bus.on_isolation={theirs.on_isolation}"]
 
 
 def _bus_of(invited: invitation.Invitation) -> Bus:
-    """The study's block `bus`, which is complete also where other settings need the site's."""
+    """The study's block `bus`, which is valid even if other blocks need the site's settings."""
     return msgspec.convert(degan.settings.parse(invited.settings).get("bus", {}), Bus)
 
 
 def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:
-    """A checkpoint names neither its code nor its initial weights. Raises UsageError: a result of other ones."""
+    """A checkpoint records neither code nor initial weights. Raises UsageError: the folder's result had others."""
     steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
     if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
         return
-    other = "other code, initial weights or batch size than this invitation's"
+    other = "code, initial weights or a batch size that differ from this invitation's"
     if max(steps) >= experiment.run.steps:
         raise UsageError(f"{folder} holds the result of {other}; choose another --out")
-    log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; another --out begins again")
+    log.warn(f"warning: the first {max(steps)} steps in {folder} had {other}; use another --out to start over")
 
 
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
     found = invitation.study_of(folder / FILE)
-    # A site's folder from before studies had an identity names none.
+    # A site's folder that predates identities has none.
     is_older = found is None and not invited.identity
     if (folder / FILE).exists() and found != invited.study_identity and not is_older:
-        raise UsageError(f"{folder} holds a run of another study than this invitation's; choose another --out")
+        raise UsageError(f"{folder} holds a run of a different study; choose another --out")
 
 
-def _keep_seat(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
-    """Let a site's checkpoints follow its seat, whose number changes when a seat before it is given up."""
+def _follow_seat_number(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
+    """Rename a site's worker folder if its number has changed, as it does when an earlier seat is removed."""
     own = folder / f"w{invited.worker}"
     if own.exists() or not (folder / FILE).exists():
         return
@@ -287,32 +290,32 @@ def _keep_seat(folder: Path, invited: invitation.Invitation, code: str | None) -
 def _wait(
     command: list[str], until: float, changed: Sequence[str] = (), tend: Callable[[], None] = lambda: None
 ) -> int:
-    """Run a worker in the foreground; a signal to this process is for the worker.
+    """Run a worker in the foreground; signals to this process are forwarded to it.
 
     Args:
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
-        changed: the result of `_changed`.
-        tend: called again and again while the worker runs.
+        changed: the result of `_changed_keys`.
+        tend: called repeatedly while the worker runs.
     """
     environment = {**processes.environment_for_degan(), INVITED: " ".join(changed)}
     child = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=environment, stdin=None)
-    asked_s: list[float] = []
+    signalled_s: list[float] = []
 
-    def pass_on(number: int) -> None:
-        # A terminal, `timeout` and systemd signal the worker too, which a second signal would end without a save.
+    def forward(number: int) -> None:
+        # A terminal, `timeout` and systemd signal the worker too, and a second signal would end it without saving.
         # SIGUSR2 asks a site to leave, and never counts as a second signal.
-        asked_s.append(time.monotonic())
-        is_repeated = asked_s[-1] - asked_s[0] > SAME_REQUEST_S
+        signalled_s.append(time.monotonic())
+        is_repeated = signalled_s[-1] - signalled_s[0] > SAME_REQUEST_S
         child.send_signal(number if is_repeated else signal.SIGUSR2)
 
     ending = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
     # Under nohup SIGHUP is ignored, and stays so.
-    passed_on = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
-    with handling(passed_on, pass_on):
+    forwarded = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
+    with handling(forwarded, forward):
         while child.poll() is None and time.time() < until:
             tend()
             time.sleep(processes.POLL_S)
         child.terminate()
         code = child.wait()
     # A worker that is still starting has no handler, and nothing to save.
-    return 0 if -code in ending and asked_s and asked_s[-1] - asked_s[0] <= SAME_REQUEST_S else code
+    return 0 if -code in ending and signalled_s and signalled_s[-1] - signalled_s[0] <= SAME_REQUEST_S else code
