@@ -211,7 +211,7 @@ def _summary(folder: Path, conf: str, limit: str, port: int | None, is_forwarded
     return [
         f"{READY} on port {port}.",
         f"  network:  {network}",
-        f"  memory:   at most {limit} (--memory); no model is written to disk",
+        f"  memory:   at most {limit} (--memory); no site's model is written to disk",
         f"  messages: {messages}",
         "  stop:     Ctrl-C or SIGTERM; the sites wait for a restart",
     ]
