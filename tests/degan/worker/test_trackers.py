@@ -48,10 +48,10 @@ def test_a_tracker_that_fails_is_left_out_once(tmp_path, monkeypatch):
         def __init__(self, *words):
             self.noted = 0
 
-        def figures(self, step, values):
+        def scalars(self, step, values):
             raise ConnectionError("no server")
 
-        picture = figures
+        image = scalars
 
     monkeypatch.setitem(trackers._KINDS, "wandb", Broken)
     one = with_trackers(tmp_path, monkeypatch, "wandb")
