@@ -68,6 +68,12 @@ def check(experiment: Experiment) -> None:
         raise SettingsError(f"run.test_sites: expected the last workers, {last}; reorder the sites, or name the seats")
 
 
+def check_model_given(experiment: Experiment) -> None:
+    """Not a part of `check`, because the settings that go to the sites name no file. Raises SettingsError."""
+    if experiment.run.evaluate_only and experiment.init_from is None:
+        raise SettingsError("run.evaluate_only: needs the model to evaluate; set init_from to its file or run folder")
+
+
 def _check_folds(experiment: Experiment) -> None:
     data = experiment.data
     if data.fold is not None and not data.folds:
@@ -93,8 +99,6 @@ def _conflicts(experiment: Experiment, key: str) -> Iterator[str]:
 
     is_protected = experiment.has_epsilon or traits.has_noise or experiment.privacy.has_secure_sum
     if run.evaluate_only:
-        if experiment.init_from is None:
-            yield "needs the model to evaluate; set init_from to its file or run folder"
         if run.cross_test:
             yield "trains no lone models; set run.cross_test: false"
         if is_protected:

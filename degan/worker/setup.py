@@ -36,6 +36,7 @@ from degan.models.custom import check_range
 from degan.runtime import dispatch
 from degan.runtime.mode import Arrays
 from degan.runtime.task_check import check_task
+from degan.settings.across_sites import check_model_given
 from degan.settings.code_option import NAMES
 from degan.settings.schema.data import Own
 from degan.settings.schema.experiment import Experiment
@@ -85,6 +86,7 @@ class LoadedData(NamedTuple):
 
 def read(settings: Experiment) -> LoadedData:
     """Read the data. Raises UsageError: the data is missing or not readable."""
+    check_model_given(settings)
     whole = dataset(settings.data)
     found = whole.record(settings.data.name)
     source = whole.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)

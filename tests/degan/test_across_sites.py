@@ -20,6 +20,7 @@ from degan.data.sources import dataset
 from degan.errors import DataError, RunError, SettingsError, UsageError
 from degan.storage.runs import folds, model_tests, outgoing
 from degan.storage.runs.lines import read_lines
+from degan.worker import setup
 
 FEDERATED = {"name": "federated", "local_steps": 2, "fraction": 1}
 RELAY = {"relay": "rediss://relay.example.org:6379", "seats": ["a", "b", "c", "d"]}
@@ -239,6 +240,13 @@ def test_named_test_sites_come_last_and_send_no_weights():
     assert not any(outgoing.is_sent(secure.at_site(3), kind) for kind in ("tests", "metrics", "masked"))
 
 
+def test_the_settings_for_the_sites_name_no_model_but_a_worker_needs_one():
+    given = of_study({"evaluate_only": True}, init_from="model.safetensors")
+    for_sites = degan.settings.changed(given, init_from=None)
+    with pytest.raises(SettingsError, match=r"^run\.evaluate_only: .*init_from"):
+        setup.read(for_sites.at_site(0))
+
+
 @pytest.mark.parametrize(
     ("run", "blocks", "named"),
     [
@@ -250,7 +258,6 @@ def test_named_test_sites_come_last_and_send_no_weights():
         ({"test_sites": ["d"]}, {"mode": {"name": "local"}}, "Local"),
         ({"test_sites": ["d"]}, {"keep_local": ["last_layer"]}, "keep_local"),
         ({"test_sites": ["d"]}, {"classifier": None, "model": {"name": "mlp"}}, "GAN"),
-        ({"evaluate_only": True}, {}, "init_from"),
         ({"evaluate_only": True}, {"init_from": "m", "privacy": {"secure_sum": 3}}, "privacy.secure_sum"),
         ({"cross_test": True}, {"privacy": {"secure_sum": 3}}, "privacy.secure_sum"),
         ({"cross_test": True}, {"mode": {"name": "gossip", "noise": {"kind": "gaussian", "std": 1}}}, "mode.noise"),
