@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment, yaml_text
+from degan.settings.across_sites import check_model_given
 from degan.settings.loading import FILE
 from degan.settings.schema.models import Pretrained
 from degan.settings.script import START_S
@@ -80,6 +81,7 @@ def drafts_of(
     for point in points:
         experiment = _with_defaults(study_folder.load(file, code, [*resets, *overrides, *point.settings]))
         _check(experiment, study, of_study)
+        check_model_given(experiment)
         weights = None
         if experiment.init_from and kind == TRAIN:
             weights = initial_weights.locate(experiment.init_from)

@@ -10,6 +10,7 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option
+from degan.settings.across_sites import check_model_given
 from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import initial_weights
@@ -98,6 +99,7 @@ def _write_invitation(
 ) -> None:
     custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
+    check_model_given(experiment)
     if experiment.init_from:
         check_weights_complete(experiment.init_from)
     weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
