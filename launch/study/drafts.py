@@ -27,7 +27,7 @@ from launch.study.kinds import TRAIN
 from launch.study.policy import sites_at_start
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import Code
-from launch.study.submission import QueueIndex, Submission
+from launch.study.submission import QueueIndex, Submission, sha256
 from launch.sweep.grid import Cell
 
 # A run's name has at most 64 characters, with the experiment's number.
@@ -83,7 +83,8 @@ def drafts_of(
         _check(experiment, study, of_study)
         check_model_given(experiment)
         weights = None
-        if experiment.init_from and kind == TRAIN:
+        # Settings with `run.evaluate_only` are invalid without their model.
+        if experiment.init_from and (kind == TRAIN or experiment.run.evaluate_only):
             weights = initial_weights.locate(experiment.init_from)
             invitation.check_weights_complete(experiment.init_from)
         drafts.append(Draft(kind, experiment, point.settings, tuple(overrides), code, weights))
@@ -173,12 +174,19 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
             expires=now + days * 86_400,
             version=version_of("degan"),
             code=queue.attach(msgspec.json.encode(draft.code)) if draft.code else "",
+            code_digest=code_digest(draft.code, experiment) if draft.code else "",
             weights=digests[draft.weights] if draft.weights else "",
             manifest=digests.get(draft.weights.with_name(MANIFEST), "") if draft.weights else "",
         )
         queue.add(submission)
         submissions.append(submission)
     return submissions
+
+
+def code_digest(code: Code, experiment: Experiment) -> str:
+    """The digest that a site approves: of the code, and of all free text that the experiment passes to it."""
+    text = sorted(allowed.text_for_code(experiment).items())
+    return sha256(json.dumps([list(code.digests.items()), code.names, text]).encode())
 
 
 def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:

@@ -98,9 +98,15 @@ def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
         return commands.stop(target, log)
     for number in numbers:
         submission(target, number)
+    experiments = overview(target).experiments
     for number in numbers:
+        state = experiments[number - 1].state
+        if state in ("finished", "stopped"):
+            log.log(f"experiment {number} has already {state}")
+            continue
         stop(target, number)
-        log.log(f"experiment {number} is stopped: its sites save after their present round, and the queue continues")
+        effect = "its sites save after their present round" if state == "running" else "no site will run it"
+        log.log(f"experiment {number} is stopped: {effect}, and the queue continues")
     return 0
 
 
@@ -139,6 +145,8 @@ def submit(
             study.queue.commit(msgspec.structs.replace(index, last=added[-1].number))
         for one in added:
             log.log(f"experiment {one.label} is queued for {', '.join(one.seats)}")
+        for digest in dict.fromkeys(filter(None, (one.code_digest for one in added))):
+            log.log(f"each site must approve the code {digest[:16]}, unless it has done so before")
         study.publish(relay, log)
         _await_saving(relay, log)
         online = relay.sites(added[0].seats)[0]
@@ -210,7 +218,9 @@ def settings_of(file: str, number: int) -> Experiment:
     digest = invitation.inputs_digest(inputs.code, inputs.weights, plain["data"]["batch_size"])
     overrides = [f"security.study={one.study}", f"security.inputs={json.dumps(digest)}"]
     overrides += ["run.baseline=true"] if plain["run"]["share_verdict"] else []
-    return drafts.load(one, inputs.code, _Study(file).relay_url, overrides)
+    study = _Study(file)
+    overrides += [f"init_from={json.dumps(str(study.queue.file(one.weights).absolute()))}"] if one.weights else []
+    return drafts.load(one, inputs.code, study.relay_url, overrides)
 
 
 def overview(file: str) -> Overview:

@@ -41,6 +41,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         version: of the organiser's degan.
         code, weights, manifest: the SHA-256 of the attached `Code`, of the initial weights, and of their checkpoint's
             manifest, which has the class names; "" for none.
+        code_digest: the digest that the sites approve, for display. Each site computes it itself.
     """
 
     study: str
@@ -60,6 +61,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     code: Sha256 = ""
     weights: Sha256 = ""
     manifest: Sha256 = ""
+    code_digest: Sha256 = ""
 
     @property
     def label(self) -> str:

@@ -34,7 +34,7 @@ from launch.study.kinds import KINDS
 from launch.study.policy import Policy, data_sent, objections
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import Code
-from launch.study.submission import Submission, sha256
+from launch.study.submission import Submission
 
 # Returns the parts of the attached file with this SHA-256.
 Fetch = Callable[[str], Iterable[bytes]]
@@ -155,13 +155,16 @@ def _release(version: str | None) -> tuple[int, ...]:
 
 def _submitted_settings(site: ServiceSite, submission: Submission, code: Code | None) -> Experiment:
     """The organiser's settings, once they have passed the allow-list."""
+    weights = _weights_override(site, submission)
     try:
-        experiment = drafts.load(submission, code, drafts.relay_of(site.settings))
+        experiment = drafts.load(submission, code, drafts.relay_of(site.settings), weights)
     except UsageError as error:
-        versions = f"it was submitted with degan {submission.version}, and the site has {version_of('degan')}"
-        raise DeclinedError(f"the site cannot read its settings or code; {versions}", str(error)) from None
+        fix = "the site's log has the cause"
+        if submission.version != (installed := version_of("degan")):
+            fix = f"it was submitted with degan {submission.version}, and the site has {installed}"
+        raise DeclinedError(f"the site cannot read its settings or code; {fix}", str(error)) from None
 
-    if keys := allowed.forbidden(experiment):
+    if keys := [key for key in allowed.forbidden(experiment) if not (key == "init_from" and weights)]:
         raise DeclinedError(f"no experiment may set {', '.join(keys)}")
     if (experiment.name, tuple(seats_of(experiment))) != (submission.name, submission.seats):
         raise DeclinedError("its settings have another name or other seats")
@@ -183,13 +186,16 @@ def _overrides(
     overrides += [one for one in site.overrides if _applies(one.partition("=")[0].strip(), submitted, site.settings)]
     if submitted.has_epsilon and policy.budget is not None:
         overrides.append(seat.override("privacy.budget", policy.budget))
-    if submission.weights:
-        overrides.append(seat.override("init_from", str(site.folder.weights(submission))))
+    overrides += _weights_override(site, submission)
     if submitted.run.evaluate_only and not any(one.startswith("data.earlier_runs") for one in site.overrides):
         # On a graph a site's final weights differ from the organiser's, so they do not identify the model's run.
         earlier = (site.folder.run(number).absolute() for number in range(1, submission.number))
         overrides.append(seat.override("data.earlier_runs", [str(run) for run in earlier if run.is_dir()]))
     return overrides
+
+
+def _weights_override(site: ServiceSite, submission: Submission) -> list[str]:
+    return [seat.override("init_from", str(site.folder.weights(submission)))] if submission.weights else []
 
 
 def _applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
@@ -245,7 +251,7 @@ def _code_request(policy: Policy, submission: Submission, experiment: Experiment
     if code is None:
         return ApprovalRequest()
     arguments = {key: json.dumps(value) for key, value in allowed.text_for_code(experiment).items()}
-    digest = sha256(json.dumps([list(code.digests.items()), code.names, sorted(arguments.items())]).encode())
+    digest = drafts.code_digest(code, experiment)
     return ApprovalRequest() if digest in policy.code else ApprovalRequest(digest, submission.code, arguments)
 
 

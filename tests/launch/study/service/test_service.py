@@ -8,7 +8,6 @@ import datetime
 import errno
 import functools
 import json
-import re
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -207,6 +206,7 @@ def test_a_grid_runs_in_turn_and_a_failure_or_a_stop_ends_only_its_experiment(st
         study.end("a", code=-9)
     assert study.states(3) == "failed running running" and "SIGKILL" in study.reason(3)
     assert main(["stop", FILE, "--experiment", "5"]) == 2
+    assert main(["stop", FILE, "--experiment", "1"]) == 0 and QueueFolder(study.folder).index().stopped == (2,)
 
 
 def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, capsys):
@@ -221,7 +221,7 @@ def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, ca
     assert main(["approve", "a.invite"]) == 0
     shown = capsys.readouterr().out
     assert "def classifier" in shown
-    assert main(["approve", "a.invite", re.findall(r"policy is (\w+)", shown)[0]]) == 0
+    assert main(["approve", "a.invite", organiser.submission(FILE, 1).code_digest[:16]]) == 0
     assert main(["approve", "c.invite", "1", "--decline"]) == 0
     study.turn()
     assert (study.states(2), study.running()) == ("accepted waiting declined", {})
@@ -258,6 +258,22 @@ def test_the_approval_of_an_algorithm_covers_its_text_and_not_its_numbers(study)
     assert main(["approve", "a.invite", "1"]) == 0
     study.turn()
     assert [study.states(number).split()[0] for number in (1, 2, 3, 4)] == ["accepted", "waiting"] * 2
+
+
+def test_a_model_to_evaluate_reaches_each_site_with_its_manifest(study):
+    Path(FILE).write_text(
+        Path(FILE).read_text().replace("{name: digits}", "{name: folder, root: ., split: {kind: own}}")
+    )
+    study.invite("a")
+    Path("model.safetensors").write_bytes(bytes(range(256)) * 5000)
+    Path("manifest.json").write_text("{}")
+    study.serve("a")
+    study.submit("--set", "run.evaluate_only=true", "--set", "init_from=model.safetensors")
+    assert main(["approve", "a.invite", "1"]) == 0
+    study.turn()
+    (weights,) = [Path(json.loads(word[10:])) for word in study.overrides("a") if word.startswith("init_from=")]
+    assert weights.read_bytes() == Path("model.safetensors").read_bytes()
+    assert weights.with_name("manifest.json").exists() and organiser.settings_of(FILE, 1).run.evaluate_only
 
 
 def test_the_policy_decides_and_also_stops_a_running_experiment(study):
