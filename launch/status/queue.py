@@ -83,7 +83,7 @@ def as_text(overview: Overview) -> str:
 def _settings(progress: Progress) -> str:
     one = progress.submission
     kind = [one.kind] * (one.kind != TRAIN)
-    code = [f"code {one.code[:8]}"] * bool(one.code)
+    code = [f"code {one.code_digest[:16]}"] * bool(one.code)
     return printable(", ".join([*kind, *one.point, *one.overrides, *code]))
 
 
