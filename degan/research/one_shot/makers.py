@@ -171,7 +171,7 @@ class Inverter:
             optimiser.zero_grad()
             moved = torch.roll(decode(variables), shift, dims=(2, 3))
             loss = self._loss(task, moved)
-            scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+            scaler.scale(loss).backward()
             found = float(loss.detach())
             if self._by.keep == "last" or found < lowest:
                 best, lowest = moved.detach() if is_image else variables.detach().clone(), found
