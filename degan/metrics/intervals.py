@@ -56,7 +56,8 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     quantile = float(stdtrit(count - 1, _UPPER))
 
     if not np.isin(values, (0, 1)).all():
-        return (mean - quantile * math.sqrt(variance), mean + quantile * math.sqrt(variance)) if variance else None
+        margin = quantile * math.sqrt(variance)
+        return _clipped(mean - margin, mean + margin, values) if variance else None
     if count == len(values):
         return of_share(mean, count)
     # Without a variance, assume that a patient's cases are perfectly correlated.
@@ -78,4 +79,9 @@ def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
         return None
     low, high = np.quantile(finite, [1 - _UPPER, _UPPER]).tolist()
     margin = float(stdtrit(count - 1, _UPPER) * finite.std()) * math.sqrt(count / (count - 1))
-    return min(low, statistic.value - margin), max(high, statistic.value + margin)
+    return _clipped(min(low, statistic.value - margin), max(high, statistic.value + margin), finite)
+
+
+def _clipped(low: float, high: float, observed: np.ndarray) -> Bounds:
+    """The bounds within [0, 1] if all observed values are, as those of Dice or AUROC; a t interval may leave it."""
+    return (max(low, 0.0), min(high, 1.0)) if observed.min() >= 0 and observed.max() <= 1 else (low, high)

@@ -67,11 +67,10 @@ class Invitation(msgspec.Struct, frozen=True):
         """The value of `security.study`; the same in all invitations of a study, and in no other."""
         return self.identity or stored_identity(self.files.get(CA, ""))
 
-    @property
-    def collects_verdicts(self) -> bool:
-        """Whether the study's file has `run.share_verdict`."""
+    def collects(self, key: str) -> bool:
+        """Whether the study's file switches this key of the block `run` on, such as `share_verdict`."""
         try:
-            return parsed(self.settings)["run"]["share_verdict"] is True
+            return parsed(self.settings)["run"][key] is True
         except (UsageError, KeyError, TypeError):
             return False
 

@@ -85,8 +85,15 @@ def run(
             if invited.version != (installed := version_of("degan")):
                 cause += f"; the study has degan {invited.version}, and this is {installed}: install the same"
             raise UsageError(cause) from None
-        if experiment.run.share_verdict and not invited.collects_verdicts:
-            raise UsageError("run.share_verdict: this study does not collect verdicts; leave it out")
+        run_settings = experiment.run
+        shared = {
+            "share_verdict": ("verdicts", run_settings.share_verdict),
+            "share_curves": ("curves", run_settings.share_curves),
+            "share_classes": ("results by class", run_settings.share_classes),
+        }
+        for key, (what, is_shared) in shared.items():
+            if is_shared and not invited.collects(key):
+                raise UsageError(f"run.{key}: this study does not collect {what}; leave it out")
         if kept := _keep_isolation(experiment, invited, log):
             mine += kept
             experiment = degan.settings.load(settings, mine, code=code)

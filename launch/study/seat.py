@@ -31,7 +31,7 @@ def study_overrides(invited: Invitation, secrets: Path, root: str | None) -> lis
         f"security.study={invited.study_identity}",
         override("security.inputs", invited.inputs),
         "run.record=true",
-        *(["run.baseline=true"] if invited.collects_verdicts else []),
+        *(["run.baseline=true"] if invited.collects("share_verdict") else []),
         *([override("data.root", str(Path(root).expanduser().absolute()))] if root else []),
     ]
 

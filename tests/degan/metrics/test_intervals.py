@@ -22,6 +22,16 @@ def test_a_mean_has_the_t_interval_without_its_nan():
     assert found == pytest.approx(tuple(stats.ttest_1samp(values, 0).confidence_interval()))
 
 
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_the_interval_of_a_bounded_metric_stays_within_its_range(is_whole):
+    def interval(values):
+        whole = WholeSet(values.mean(), lambda places: values[places].mean())
+        return intervals.of(whole if is_whole else PerCase(values), np.arange(len(values)))
+
+    dice = np.array([0.99] * 7 + [0.3])
+    assert interval(dice)[1] == 1 and interval(1 - dice)[0] == 0 and interval(10 * dice)[1] > 10
+
+
 def test_few_patients_and_constant_figures_have_none():
     assert intervals.of(PerCase(np.arange(50.0)), np.arange(50) % 5) is None
     assert intervals.of(WholeSet(1.0, lambda places: 1.0), np.arange(50)) is None
