@@ -331,16 +331,16 @@ def save(
         users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
         if site not in passwords:
             del users[user_of(worker)]
-    if others and not is_withdrawal and (moved := _locked_out(folder, users)):
-        log.warn(
-            f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
-            f"locks {moved} out there; to run both, give each its own relay"
-        )
     with using(folder):
         submissions = QueueFolder(folder).submissions()
     for site in filter(passwords.__contains__, sites):
         rules = relay_queue.site_rules(site, submissions)
         users[relay_queue.user_of(site)] = ["on", "resetpass", _digest(passwords[site]), *rules]
+    if others and not is_withdrawal and (moved := _locked_out(folder, users)):
+        log.warn(
+            f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
+            f"locks {moved} out there; to run both, give each its own relay"
+        )
     commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
     users[ORGANISER_USER] = ["on", "resetpass", _digest(passwords[ORGANISER_ENTRY]), "allkeys", "-@all", *commands]
     users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]

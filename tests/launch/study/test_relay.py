@@ -131,7 +131,7 @@ def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     connected(stack, invite(study, "hamburg"))
 
     edit(study, "localhost", "other.invalid")
-    studies._follow_address(nodes.nodes_of(config.load(study.file))[0], study.folder / "study.study", studies.Log())
+    studies._update_address(nodes.nodes_of(config.load(study.file))[0], study.folder / "study.study", studies.Log())
     home = study.folder / "study.study/relay"
     assert studies.serves((home / "worker.crt").read_bytes(), "other.invalid")
     assert "\nbind * " in (home / "redis.conf").read_text()
