@@ -1,6 +1,6 @@
-"""Data sets, their split between workers, and each worker's endless batches.
+"""Datasets, their split between workers, and each worker's endless stream of batches.
 
-`prepare` once, `load` a part, `split` its labels between the workers, iterate with a `Shard`:
+Call `prepare` once, `load` a part, `split` it between the workers by its labels, and iterate with a `Shard`:
 
     found = prepare(settings.data)                 # the record: classes, counts, sizes, what was left out
     source = load(settings.data, image_size, "train")

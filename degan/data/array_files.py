@@ -1,4 +1,4 @@
-"""The arrays of an .npz or .npy file, row by row, so that the file may be larger than the memory."""
+"""Streams the arrays of an .npz or .npy file row by row, so that the file may be larger than memory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class StoredArray(NamedTuple):
     dtype: np.dtype[np.generic]
 
     def rows(self) -> Iterator[np.ndarray]:
-        """Its rows in turn. Raises as `arrays_in`; ValueError for an array of objects, which would be a pickle."""
+        """Yield the rows. Raises as `arrays_in` does, and ValueError for an object array, which would need pickle."""
         if self.dtype.hasobject:
             raise ValueError("it holds Python objects")
         with _opened(self.file, self.key) as stream:
@@ -44,7 +44,7 @@ class StoredArray(NamedTuple):
 
 
 def arrays_in(file: Path) -> dict[str, StoredArray]:
-    """The arrays of a file by key. Raises Exception: of any kind, as NumPy and zipfile do for a damaged file."""
+    """Return a file's arrays by key. For a damaged file, NumPy and zipfile may raise any exception."""
     keys = [""]
     if file.suffix.lower() == ".npz":
         with zipfile.ZipFile(file) as archive:

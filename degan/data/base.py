@@ -1,4 +1,4 @@
-"""A source: one part of a data set, which gives samples in [-1, 1] by index, their labels, and the classes' names."""
+"""A source is one part of a dataset: samples in [-1, 1] by index, their labels, and the class names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Indices = Sequence[int] | np.ndarray
 Content = Iterable[bytes | np.ndarray]
 
 _RESIZE_CHUNK = 2000
-# Of larger samples fewer are in memory at once.
+# For samples with more values than this, fewer are processed at once.
 _LARGE = 3 * 128 * 128
 
 
@@ -30,7 +30,7 @@ class Batch(NamedTuple):
     """The samples and labels of one local step.
 
     Attributes:
-        samples: float32 (batch, *sample_shape) in [-1, 1]; of a raw dataset, whose shape is (), its collated items.
+        samples: float32 (batch, *sample_shape) in [-1, 1]. For a raw dataset, whose shape is (), the collated items.
         labels: int64 (batch,), each in `range(classes)`.
     """
 
@@ -43,13 +43,12 @@ class Source(ABC):
 
     Attributes:
         labels: int64 `(n,)`, each in `range(len(classes))`.
-        classes: the classes' names, in label order.
-        sample_shape: `(C, H, W)` of an image, or `(2,)` of a point. A rating is a cell of a table, whose shape
-            `(users, films)` this is.
-        people: int64 `(n,)`, the person whose sample each one is; None where the data does not tell people apart.
-        groups: integers `(n,)`, equal for samples that are not independent: those of one person or of one volume. None
-            where all are independent.
-        data_digest: of the whole data set as it was read; "" where two readings in a process cannot differ.
+        classes: the class names, in label order.
+        sample_shape: `(C, H, W)` for an image, `(2,)` for a point, and the table's shape `(users, films)` for a rating.
+        people: int64 `(n,)`, the person that each sample belongs to; None if the data does not identify people.
+        groups: integers `(n,)`, equal for dependent samples, such as those of one person or volume; None if all are
+            independent.
+        data_digest: the digest of the whole dataset as it was read; "" if it cannot change within a process.
     """
 
     def __init__(
@@ -60,8 +59,8 @@ class Source(ABC):
         self.sample_shape = tuple(sample_shape)
         self.people = people
         self.groups = people
-        # For `degan stats`, of the samples as read. Unlike `groups`, a key is the same in all parts; it begins
-        # with a zero byte if the data names the patient. A size is (width, height).
+        # For `degan stats`, one per sample as read. Unlike a group, a key is the same in all parts; it begins with a
+        # zero byte if the data names the patient. A size is (width, height).
         self.patient_keys: Sequence[bytes] | None = None
         self.file_sizes: Sequence[tuple[int, int]] | None = None
         self.data_digest = ""
@@ -71,19 +70,19 @@ class Source(ABC):
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """What the labels that a network gets mean, in label order; empty where that is unknown."""
+        """The names of the labels that a network receives, in label order; empty if they are unknown."""
         return self.classes
 
     @property
     def is_image(self) -> bool:
-        """Are the samples images (else points)?"""
+        """Whether the samples are images."""
         return len(self.sample_shape) == 3
 
     @abstractmethod
     def take(self, indices: Indices) -> torch.Tensor:
         """The samples at `indices`, in that order: float32 `(k, *sample_shape)` in [-1, 1], on the CPU.
 
-        For ratings float32 `(k, 2)`: the row of the user, and the column of the film.
+        For ratings it is float32 `(k, 2)`: the user's row and the film's column.
 
         Raises:
             IndexError: an index is out of range.
@@ -95,42 +94,42 @@ class Source(ABC):
         """Everything that determines the samples' values."""
 
     def batch(self, indices: Indices) -> Batch:
-        """The samples at `indices`, in that order, with their labels. Raises as `take`."""
+        """Return the samples at `indices`, in that order, with their labels. Raises the same errors as `take`."""
         return Batch(self.take(indices), self._labels_at(indices))
 
     def _labels_at(self, indices: Indices) -> torch.Tensor:
         return torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)])
 
     def compact(self, indices: Indices) -> torch.Tensor:
-        """As `take`; but images of 8 bits as uint8, which `scaled` turns into the same values."""
+        """Like `take`, but returns 8-bit images as uint8, which `scaled` converts to the same values."""
         return self.take(indices)
 
     def compact_batch(self, indices: Indices) -> Batch:
-        """As `batch`, with the samples of `compact`."""
+        """Like `batch`, with the samples of `compact`."""
         return Batch(self.compact(indices), self._labels_at(indices))
 
     def items(self, indices: Indices) -> list[Any]:
-        """The samples at `indices` one by one, for `collate`. Raises as `take`."""
+        """Return the individual samples at `indices`, for `collate`. Raises the same errors as `take`."""
         return list(zip(*self.batch(indices), strict=True))
 
     def collate(self, items: list[Any]) -> Any:
-        """Any items as one `Batch`; of a raw dataset what its `take` gives. Raises UsageError: they differ in size."""
+        """Collate items into a `Batch`, or a raw batch for a raw dataset. Raises UsageError if their sizes differ."""
         return Batch(*(torch.stack(column) for column in zip(*items, strict=True)))
 
     def resized(self, image_size: int) -> Source:
-        """The same samples as squares with this side; the source itself where its samples keep their shape."""
+        """Return the samples as square images of this size, or the source itself if its samples are not resized."""
         return self
 
     def subset(self, indices: np.ndarray) -> Source:
-        """The samples at `indices`, in that order, as a part of its own."""
+        """Return a source of the samples at `indices`, in that order."""
         return Subset(self, indices)
 
     def digest(self) -> str:
-        """SHA-256 of the samples, labels, class names and shape: equal exactly for equal data."""
+        """Return the SHA-256 of the samples, labels, class names and shape."""
         return sha256_of([repr((self.classes, self.sample_shape, len(self))).encode(), self.labels, *self.content()])
 
     def check_unchanged(self, digest: str) -> None:
-        """Compare the data set with that of an earlier reading, of which `digest` is.
+        """Compare the dataset with an earlier read, whose digest is `digest`.
 
         Raises:
             DataError: the data has changed in between, so its parts may overlap.
@@ -143,7 +142,7 @@ class Source(ABC):
 
 
 class Subset(Source):
-    """Some samples of another source, which reads them."""
+    """A view of some samples of another source."""
 
     def __init__(self, whole: Source, indices: np.ndarray) -> None:
         people = None if whole.people is None else whole.people[indices]
@@ -197,7 +196,7 @@ class ImageSource(Source):
         return ImageSource(resize(self._pixels, image_size), self.labels, self.classes, self.people)
 
     def subset(self, indices: np.ndarray) -> Source:
-        # A copy, so that a small part is not resized with all other images.
+        # Copy, so that resizing a small subset does not resize all other images too.
         part = copy.copy(self)
         part._pixels, part.labels = self._pixels[indices], self.labels[indices]
         part.people = None if self.people is None else self.people[indices]
@@ -220,7 +219,7 @@ class PointSource(Source):
 
 
 def sha256_of(content: Content) -> str:
-    """The SHA-256 of bytes and arrays one after another, in hexadecimal."""
+    """Return the hexadecimal SHA-256 of a sequence of bytes and arrays."""
     digest = hashlib.sha256()
     for piece in content:
         digest.update(piece if isinstance(piece, bytes) else np.ascontiguousarray(piece).data)
@@ -228,17 +227,17 @@ def sha256_of(content: Content) -> str:
 
 
 def to_floats(pixels: np.ndarray) -> torch.Tensor:
-    """uint8 0..255 to float32 -1..1, of the same shape."""
+    """Convert uint8 0..255 to float32 -1..1."""
     return scaled(torch.from_numpy(pixels))
 
 
 def scaled(pixels: torch.Tensor) -> torch.Tensor:
-    """As `to_floats`, of a tensor on any device."""
+    """Like `to_floats`, for a tensor on any device."""
     return pixels.to(torch.float32).div_(127.5).sub_(1.0)
 
 
 def at_once(most: int, sample_shape: Sequence[int]) -> int:
-    """How many samples go through a network together: `most`, and fewer of more than 3 x 128 x 128 values."""
+    """Return a batch size of at most `most`, reduced for samples of more than 3 x 128 x 128 values."""
     return max(1, min(most, most * _LARGE // math.prod(sample_shape)))
 
 

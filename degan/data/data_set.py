@@ -1,4 +1,4 @@
-"""A dataset: its parts, and what the user should know of them. Its record follows from these."""
+"""A dataset: its parts, and the information from which its summary is built."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ NO_TEST = "there are no test samples, so this worker trains without test metrics
 
 @dataclass(frozen=True)
 class DataSet:
-    """What the function of a data set returns.
+    """The result of a dataset's function.
 
     Attributes:
-        read: gives the source of a part, so that a worker need not hold the samples of the other part.
-        parts, values, root, scales, left_out, warnings: as in the record, `degan.data.dataset_summary.Found`.
-        sizes: as in the record; None where the images of the sources have the size of their files.
-        content: gives what the digest is of; None for the classes' names, the samples and the labels. Checkpoints hold
-            the digest, so the content of a released data set never changes.
-        history: what a run remembers of the samples; None for data that does not grow.
-        changes: how the data differs from that of the run's last start; "" where it does not.
-        ct_window: the commonest window of the CT images, (lowest, highest); None without CT in DICOM.
-        valid: the validation part; None without one. It is not in `content`, since it changes no weight.
-        proposed, in_folds: as in the record.
-        files: how many files, or volumes, give the samples; None where each sample is one.
+        read: returns the source of one part, so that a worker need not hold the other part's samples.
+        parts, values, root, scales, left_out, warnings: as in the summary, `degan.data.dataset_summary.Found`.
+        sizes: as in the summary; None if the sources' images have the size of their files.
+        content: returns the input of the digest; None for the class names, samples and labels. Checkpoints store the
+            digest, so the content of a released dataset must never change.
+        history: what a run records about its samples; None for data that cannot grow.
+        changes: how the data has changed since the run's last start; "" if it has not.
+        ct_window: the most common window of the CT images, (lowest, highest); None without CT in DICOM.
+        valid: the validation part, or None. It is not in `content`, because the weights do not depend on it.
+        proposed, in_folds: as in the summary.
+        files: the number of files or volumes that hold the samples; None for one per sample.
         is_test_given: whether the data names its test part; False if degan holds one out.
     """
 
@@ -63,7 +63,7 @@ class DataSet:
     in_folds: int = 0
 
     def record(self, name: str) -> Found:
-        """Read both parts, and count what is in them. Raises DataError: a part cannot be read."""
+        """Read both parts, and summarise them. Raises DataError if a part cannot be read."""
         train, test = self.read("train"), self.read("test")
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()
@@ -91,7 +91,7 @@ class DataSet:
 
 
 def root_of(data: Data, wanted: str) -> Path:
-    """`data.root` with ~ expanded. Raises DataError: it is not set; the message says that it should name `wanted`."""
+    """Return `data.root` with ~ expanded. If it is not set, raises DataError, which describes it as `wanted`."""
     if data.folder is None:
         raise DataError(f"data.root is not set; {data.name} needs {wanted}")
     return expand(data.folder, "data.root")

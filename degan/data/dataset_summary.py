@@ -1,4 +1,4 @@
-"""The record of what was found in a data set, for the log, the dry run, the doctor, checkpoints and the report."""
+"""The summary of a dataset, for the log, the dry run, the doctor, checkpoints and the report."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 
 from degan.data.names import shown
 
-# More classes than these are told as a range, and more reasons as a sum.
+# Beyond these counts, classes are summarised as a range, and reasons as a total.
 _MOST_NAMES = 20
 _MOST_REASONS = 8
 # The one class of a dataset whose labels are not read.
@@ -21,7 +21,7 @@ OUTSIDE = "image outside of a class folder"
 UNLISTED = "image without a label"
 NO_PART = "image without train, val or test in the split column"
 UNREADABLE = "DICOM or NIfTI file that cannot be read"
-# Those that the user has not asked for, each with its fix; masks only where they are guessed.
+# The reasons that the user did not ask for, each with its fix. Masks count only if they were guessed.
 LOSSES = {
     UNDECLARED: "map their labels to classes, or to null, with data.label_map",
     OUTSIDE: "sort them into classes, or name them in data.exclude; data.label_column: none takes them all",
@@ -33,7 +33,7 @@ LOSSES = {
 
 
 class LeftOut(dict[str, tuple[int, str]]):
-    """For each reason the number of entries that are left out, and the path of the first one."""
+    """For each reason, the number of skipped entries and the path of the first one."""
 
     def add(self, reason: str, *paths: str) -> None:
         """Count the entries at these paths."""
@@ -42,7 +42,7 @@ class LeftOut(dict[str, tuple[int, str]]):
             self[reason] = count + len(paths), example
 
     def most_lost(self, used: int, are_masks_guessed: bool) -> str:
-        """A sentence with the fix if more images than `used` are left out unasked; else ""."""
+        """Return a warning with a fix if more than `used` images were skipped without being asked for; else ""."""
         lost = {
             reason: self[reason][0] for reason in LOSSES if reason in self and (reason != MASK or are_masks_guessed)
         }
@@ -55,24 +55,24 @@ class LeftOut(dict[str, tuple[int, str]]):
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a data set.
+    """The summary of a dataset.
 
     Attributes:
-        data: the name of the data set (`data.name`).
-        root: the folder of the data; "" for a data set without one.
+        data: the dataset's name (`data.name`).
+        root: the data's folder; "" if there is none.
         classes: names, in label order.
         train, test: number of samples of each class in each part.
-        valid: the same of the validation part; empty without one.
+        valid: the same for the validation part; empty without one.
         parts: where the parts come from.
-        channels: of the samples; None for points.
-        sizes: (width, height) of the smallest and of the largest picture, by area, or the one size; empty for points.
-        values: how values become -1 to 1.
-        scales: the range of each kind of wide values that the data has; other hosts' data may have others.
+        channels: the samples' channels; None for points.
+        sizes: (width, height) of the smallest and the largest image by area, or the only size; empty for points.
+        values: how values are scaled to -1..1.
+        scales: the range of each kind of value with more than 8 bits; other hosts' data may have different ones.
         left_out: as in `LeftOut`.
-        warnings: what is probably not as a person wants it; one sentence each.
-        digest: of names and samples of the content, or of all content; 16 hexadecimal digits; equal for two copies.
-        proposed: the settings of the data, by key, that would replace the guesses of this reading.
-        most_lost: as of `LeftOut`; it is among the warnings too.
+        warnings: probable mistakes, one sentence each.
+        digest: 16 hex digits over the names and sampled content, or all content; equal for two copies of the data.
+        proposed: the data settings, by key, that would replace the guesses made while reading.
+        most_lost: the result of `LeftOut.most_lost`; it is also among the warnings.
         in_folds: with `data.folds`, the number of samples in all folds together.
     """
 
@@ -95,7 +95,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     in_folds: int = 0
 
     def summary(self) -> str:
-        """The data in one clause."""
+        """Describe the data in one clause."""
         where = f" in {self.root}" if self.root else ""
         valid = f", {sum(self.valid):,} validation" if self.valid else ""
         counts = f"{sum(self.train):,} training{valid} and {sum(self.test):,} test samples"
@@ -103,7 +103,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.data}{where}: {counts}{classes}"
 
     def as_json(self) -> str:
-        """The record as a JSON object."""
+        """Serialise the summary as a JSON object."""
         optional = ("valid", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
@@ -120,7 +120,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         return lines
 
     def lines(self) -> list[str]:
-        """The whole record as lines for a log."""
+        """Format the complete summary as log lines."""
         texts = [f"{self.summary()} (digest {self.digest})", *self.details()]
         return [f"data: {text}" for text in texts] + [f"data: warning: {text}" for text in self.warnings]
 

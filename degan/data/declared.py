@@ -1,7 +1,7 @@
-"""From a site's labels to the classes of the experiment.
+"""Maps a site's labels to the classes of the experiment.
 
-A label is the class that `data.label_map` gives it, or the declared class of the same name; case, blanks, dashes and
-underscores do not count, nor does the spelling of a decimal number. Samples with any other label are left out, and
+A label maps to the class that `data.label_map` gives it, or to the declared class of the same name. The match ignores
+case, spaces, dashes, underscores and the spelling of a decimal number. Samples with any other label are skipped and
 counted.
 """
 
@@ -23,7 +23,7 @@ UNUSED_WINDOW = "data.window is not applied here: all images have 8 bits, and ar
 
 @dataclass(frozen=True)
 class ClassMap:
-    """The classes of the experiment, and where the site's labels go.
+    """The classes of the experiment, and the mapping of the site's labels to them.
 
     Attributes:
         classes: in label order.
@@ -43,15 +43,15 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
 
     Args:
         counts: the number of samples of each label, in label order.
-        are_indices: whether the labels are the numbers of unnamed classes, which then count in `data.classes`.
-        by_value: whether 1 is the class 1.0; False for a run that has left such labels out.
+        are_indices: whether the labels are indices of unnamed classes, which then index `data.classes`.
+        by_value: whether the label 1 matches the class 1.0; False for a stored run that skipped such labels.
 
     Raises:
-        DataError: no sample is of any class.
+        DataError: no sample maps to a class.
     """
     declared = data.class_names
     given = {shown(str(label)): None if name is None else str(name) for label, name in data.label_map.items()}
-    # Beside a map, or classes that are numbers themselves, an index would be a guess.
+    # With a label map, or with numeric class names, treating labels as indices would be a guess.
     are_indices = are_indices and not any(given.values()) and not any(name.isdecimal() for name in declared)
 
     names, reasons, used = {}, {}, set()
@@ -90,7 +90,7 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
 
 
 def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
-    """The number of a label's class among classes that are fixed already; None where it is none of them."""
+    """Return the index of a label's class among fixed classes, or None if it matches none."""
     given = {shown(str(key)): name for key, name in data.label_map.items()}
     label = _of_same_value(label, [*given, *classes])
     key = _spelled(label, list(given))
@@ -101,7 +101,7 @@ def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
 
 
 def _of_same_value(label: str, names: Sequence[str]) -> str:
-    """The only name that is the same number, such as 1.0 for 1 or 1.5 for 1,50; else the label."""
+    """Return the only name with the same numeric value, such as 1.0 for 1 or 1.5 for 1,50; else the label."""
 
     def value(text: str) -> tuple[str, str] | None:
         number = re.fullmatch(r"(-?[0-9]+)(?:[.,]([0-9]{1,2}))?", text)
@@ -120,5 +120,5 @@ def _spelled(label: str, names: Sequence[str]) -> str | None:
 
 
 def _plain(name: str) -> bytes:
-    # A dash at an end is a sign: -1, HER2-.
+    # A leading or trailing dash is a sign, as in -1 and HER2-.
     return normal(re.sub(r"(?<=\w)[\s_-]+(?=\w)", "", name.strip().casefold()))

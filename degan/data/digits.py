@@ -1,4 +1,4 @@
-"""1,797 grey 8 x 8 images of digits that come with scikit-learn."""
+"""The 1,797 greyscale 8 x 8 images of digits that ship with scikit-learn."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SEED = 20231
 
 
 def digits(data: Data) -> DataSet:
-    """The digits, with one test part for every seed and worker. Raises DataError: scikit-learn is missing."""
+    """Load the digits, with the same test part for every seed and worker. Raises DataError without scikit-learn."""
     table = np.loadtxt(_file(), delimiter=",", dtype=np.uint8)
     values, labels = table[:, :-1].reshape(-1, 1, 8, 8), table[:, -1]
     pixels = np.rint(values * (255 / 16))
@@ -40,7 +40,7 @@ def digits(data: Data) -> DataSet:
 
 
 def _file() -> Path:
-    """The package takes seconds to import, so only its file is read."""
+    """Locate the data file without importing scikit-learn, which takes seconds."""
     package = importlib.util.find_spec("sklearn")
     if package is not None and package.origin is not None:
         file = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"

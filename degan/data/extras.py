@@ -1,4 +1,4 @@
-"""The libraries of the extra `medical`, which are imported when the first file needs them."""
+"""Lazy imports of the libraries in the `medical` extra."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BY_CODE = "read your data with a function dataset(root) in a --code file"
 
 
 def library(name: str, files: str) -> Any:
-    """The module `name`, which reads such `files`. Raises DataError: it is not installed."""
+    """Import the module `name`, which is needed to read `files`. Raises DataError if it is not installed."""
     try:
         return importlib.import_module(name)
     except ImportError:

@@ -2,8 +2,8 @@
 
     {"users": ["f0000_14"], "num_samples": [2], "user_data": {"f0000_14": {"x": [[784 greys], [...]], "y": [36, 5]}}}
 
-A grey is 0 (ink) to 1 (paper). The labels are the digits, the capital letters, then the small ones. All of FEMNIST is
-gigabytes of text, which take about a minute to read, so the pixels are kept in the cache until a file changes.
+A pixel is 0 (ink) to 1 (paper). The labels are the digits, then the upper-case and the lower-case letters. The full
+dataset is gigabytes of text that take about a minute to parse, so the pixels are cached until a file changes.
 
 Source: Caldas et al., "LEAF: A Benchmark for Federated Settings" (2018, arXiv:1812.01097), and its released code.
 """
@@ -36,8 +36,8 @@ CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
 SIDE = 28
 _VERSION = 1
 _READING_TIMEOUT_S = 1800.0
-# The arrays of a part: pixels uint8 (n, 1, 28, 28); labels and writers int64 (n,). A writer's number is the place in
-# the sorted names, which are JSON in uint8.
+# The arrays of a part: pixels uint8 (n, 1, 28, 28); labels and writers int64 (n,); and the writers' sorted names as
+# JSON in uint8. A writer's number is an index into those names.
 _ARRAYS = ("pixels", "labels", "writers", "names")
 
 
@@ -53,11 +53,11 @@ class _Samples(msgspec.Struct):
 
 
 def femnist(data: Data) -> DataSet:
-    """LEAF's two parts; the digest is of all pixels, labels and writers.
+    """Load LEAF's two parts. The digest covers all pixels, labels and writers.
 
     Raises:
-        DataError: a part has no files, or one that is not LEAF's; or the parts have only some writers in common.
-        CacheError: the cache folder cannot be written, or another process reads for half an hour.
+        DataError: a part has no files or an invalid one, or the parts share only some of their writers.
+        CacheError: the cache folder cannot be written, or another process holds the lock for half an hour.
     """
     root = root_of(data, "LEAF's folder, which has train and test in it")
     array_of = {part: _cached(root / part) for part in PARTS}
@@ -65,7 +65,7 @@ def femnist(data: Data) -> DataSet:
     trained, tested = (set(msgspec.json.decode(array_of[part]("names").tobytes())) for part in PARTS)
     both = trained & tested
     if both and trained != tested:
-        # LEAF divides either the samples of every writer, or the writers. Parts of two runs may share samples.
+        # LEAF splits either each writer's samples, or the writers. Parts from two different runs may overlap.
         raise DataError(
             f"femnist: {len(both):,} writers are in both train and test of {shown(root)}, and others in "
             "one of them, so these are not of one run of LEAF's preprocess.sh; delete both and run it again"
@@ -86,7 +86,7 @@ def femnist(data: Data) -> DataSet:
 
 
 def _cached(folder: Path) -> Callable[[str], np.ndarray]:
-    """A reader of a part's arrays by name. A cache that is missing, damaged, or of other files is written anew."""
+    """Return a function that reads a part's arrays by name. A missing, damaged or stale cache is rebuilt."""
     files = [path for path in folder.glob("*") if path.suffix.lower() == ".json" and not path.name.startswith(".")]
     files.sort(key=lambda path: normal(path.name))
     if not files:
@@ -110,9 +110,9 @@ def _cached(folder: Path) -> Callable[[str], np.ndarray]:
 
 
 def _why_empty(folder: Path) -> str:
-    """The fix for a part without files; docs/data.md has it too."""
+    """Return the fix for a part without files. Keep it in sync with docs/data.md."""
     if folder.is_dir():
-        # LEAF makes this folder even if a step before has failed.
+        # LEAF creates this folder even if an earlier step failed.
         return (
             "LEAF's preprocess.sh has failed, as it does with Pillow 10 and later; in its folder run "
             "sed -i s/ANTIALIAS/LANCZOS/ preprocess/data_to_json.py, and preprocess.sh again"
@@ -122,7 +122,7 @@ def _why_empty(folder: Path) -> str:
 
 
 def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
-    """The arrays of all files, in the order of the writers' names. Raises DataError: names the file."""
+    """Concatenate the arrays of all files, sorted by writer. Raises DataError, which names the invalid file."""
     by_writer: dict[str, tuple[np.ndarray, np.ndarray]] = {}
     for path in files:
         try:
@@ -130,7 +130,7 @@ def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
                 if writer in by_writer:
                     raise ValueError(f"writer {shown(writer)} is in another file too")
                 by_writer[writer] = samples
-        except ValueError as error:  # msgspec's errors are of this kind
+        except ValueError as error:  # includes msgspec's errors
             why = shown(str(error))
             raise DataError(f"femnist: {shown(path)} is not a LEAF FEMNIST file: {why}; generate it again") from None
     if not sum(len(labels) for _, labels in by_writer.values()):
@@ -146,7 +146,7 @@ def _samples(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
     """The pixels and labels of each writer of a file.
 
     Raises:
-        UsageError: the file cannot be read, or is no text.
+        UsageError: the file cannot be read as text.
         ValueError: the content is not as in the module's docstring.
     """
     file = msgspec.json.decode(text_files.read(path, f"femnist: {shown(path)}"), type=_File, strict=False)
@@ -154,7 +154,7 @@ def _samples(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
         raise ValueError("users, num_samples and user_data are not of the same writers")
     by_writer = {}
     for writer, count in zip(file.users, file.num_samples, strict=True):
-        # Writer by writer, because lists of Python's floats take ten times the memory of the text.
+        # Decode one writer at a time, because lists of Python floats take ten times the memory of the text.
         samples = msgspec.json.decode(file.user_data[writer], type=_Samples, strict=False)
         if {len(samples.x), len(samples.y)} != {count} or any(len(row) != SIDE**2 for row in samples.x):
             raise ValueError(f"writer {writer} does not have {count} labels and images of {SIDE**2} values")

@@ -1,4 +1,4 @@
-"""The random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
+"""Finds the random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def reachable(root: object) -> list[Any]:
     """
     found, seen, near, far = [], set[int](), [root], deque[object]()
     while near or far:
-        # Globals come last: a notebook's depend on the cells that have run.
+        # Visit globals last, because a notebook's globals depend on which cells have run.
         one = near.pop() if near else far.popleft()
         if id(one) in seen:
             continue
@@ -45,6 +45,6 @@ def reachable(root: object) -> list[Any]:
                 far.append(vars(one))
         else:
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
-            # The stack yields them from first to last; the collector lists a sequence backwards.
+            # Push so that they pop in order; the garbage collector lists a sequence backwards.
             near += referents if issubclass(type(one), list | tuple) else referents[::-1]
     return found

@@ -1,4 +1,4 @@
-"""What a reading of the data has guessed because no setting said it, and the settings that would say it."""
+"""Collects the guesses made while reading the data, and the settings that would replace them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from degan.settings.schema.data import NONE
 
 # A column with fewer values holds categories, such as sex or scanner.
 LEAST_PATIENTS = 5
-# A longer value is cut in a warning; `data.json` has all of it.
+# A longer value is truncated in a warning; `data.json` has it in full.
 _MOST_CHARACTERS = 300
 
 
 class Guesses:
-    """The guesses of one reading.
+    """The guesses made during one read of the data.
 
     Attributes:
         warnings: one sentence for each guess, with the line to write.
@@ -50,18 +50,18 @@ class Guesses:
 
     @property
     def proposed(self) -> dict[str, Any]:
-        """The proposed values by key, except where two lists call for different ones."""
+        """The proposed values by key, omitting keys for which two lists propose different values."""
         return {key: values[0] for key, values in self._values.items() if len(values) == 1}
 
 
 def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], guesses: Guesses) -> None:
-    """Warn of the unused columns whose values repeat as a patient's would; the run does not use them.
+    """Warn of unused columns whose values repeat like patient IDs.
 
-    Of those in which nearly every value has one label, the one with the fewest values is proposed.
+    Among the columns in which nearly every value has a single label, the one with the fewest values is proposed.
 
     Args:
         columns: by title, the value of each sample; "" for none.
-        labels: of each sample.
+        labels: each sample's label.
     """
     repeating, pure = [], {}
     for title, values in columns.items():
@@ -86,13 +86,13 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
 
 
 def line(key: str, value: Any) -> str:
-    """A setting of the data as the user writes it."""
+    """Format a data setting as the user would write it."""
     text = as_yaml(value)
     return f"data.{key}: {text if len(text) <= _MOST_CHARACTERS else f'{text[:_MOST_CHARACTERS]}...'}"
 
 
 def as_yaml(value: Any) -> str:
-    """A text, or a list or block of texts, as YAML on one line."""
+    """Format a string, or a list or dict of strings, as one line of YAML."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {as_yaml(one)}" for key, one in value.items()) + "}"
     if isinstance(value, list):

@@ -1,19 +1,19 @@
-"""MovieLens: stars that users gave to films; the classes are the ratings.
+"""MovieLens: users' star ratings of films. The classes are the ratings.
 
 | data set | file | a row |
 | --- | --- | --- |
 | latest, 32M, 25M, 20M | `ratings.csv` | `userId,movieId,rating,timestamp`, below a row with these names |
 | 10M, 1M | `ratings.dat` | `1::1193::5::978300760` |
-| 100K | `u.data` | `196	242	3	881250949`, with tabs |
+| 100K | `u.data` | `196        242     3       881250949`, with tabs |
 
-A spreadsheet saves them with other separators, and commas in the numbers. The names of the columns decide where there
-are some.
+A spreadsheet may save them with other separators and decimal commas. If there is a header row, it determines the
+columns.
 
-A sample is a cell of the table of users and films, which are numbered in the order of their ids. Of each user's ratings
-three tenths are held out for testing, the same for every seed and worker. So all users are trained on.
+A sample is a cell of the user-by-film table, with both numbered in the order of their IDs. Three tenths of each user's
+ratings are held out for testing, the same for every seed and worker, so all users are trained on.
 
-Source: Harper and Konstan, "The MovieLens Datasets: History and Context" (2015); the parts are those of decentralizepy,
-which draws them anew in each process.
+Source: Harper and Konstan, "The MovieLens Datasets: History and Context" (2015). The split follows decentralizepy,
+except that it redraws the parts in each process.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from degan.settings.schema.data import Data
 from degan.utils import text_files
 
 FILES = ("ratings.csv", "ratings.dat", "u.data")
-# The columns that are read, by the names that they have in any letter case and with any signs between the words.
+# The columns that are read, with their accepted names, ignoring case and punctuation.
 _COLUMNS = {
     "userId": ("user", "userid"),
     "movieId": ("movie", "movieid", "film", "filmid", "item", "itemid"),
@@ -46,7 +46,7 @@ _SEED = 20234
 
 
 def stars(labels: torch.Tensor) -> torch.Tensor:
-    """The ratings of classes, float32 of the same shape: class 0 is half a star, class 9 five stars."""
+    """Convert class labels to float32 ratings: class 0 is half a star, class 9 five stars."""
     return (labels + 1) / 2
 
 
@@ -64,7 +64,7 @@ class RatingSource(Source):
         self._cells = cells
 
     def take(self, indices: Indices) -> torch.Tensor:
-        # float32 has every whole number up to 16 million.
+        # float32 represents every integer up to 16 million exactly.
         return torch.from_numpy(self._cells[np.asarray(indices, dtype=np.int64)].astype(np.float32))
 
     def content(self) -> Content:
@@ -72,7 +72,7 @@ class RatingSource(Source):
 
 
 def movielens(data: Data) -> DataSet:
-    """The ratings in `data.root`. Raises DataError: the file is missing or not MovieLens'; names the file."""
+    """Load the ratings in `data.root`. Raises DataError, which names the file, if it is missing or invalid."""
     path = _path(data)
     cells, labels, (users, films) = _read(path)
     is_test = _held_out(cells[:, 0])
@@ -91,7 +91,7 @@ def movielens(data: Data) -> DataSet:
 
 
 def _path(data: Data) -> Path:
-    """The file of ratings: `data.root`, or one in it. Raises DataError: names the setting to give."""
+    """Find the ratings file: `data.root` itself, or a file in it. Raises DataError."""
     wanted = f"the folder that has {', '.join(FILES[:-1])} or {FILES[-1]} in it"
     root = root_of(data, wanted)
     if root.is_file():
@@ -124,7 +124,7 @@ def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
 
 
 def _ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, int]]:
-    """The user, the film and the class of each row. Raises ValueError: names the line."""
+    """Yield the user, film and class of each row. Raises ValueError, which names the line."""
     places = None
     for line, row in rows:
         if places is None:
@@ -145,8 +145,8 @@ def _ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, 
 
 
 def _places_by_name(line: int, row: list[str]) -> list[int]:
-    """The places of user, film and rating in a row that names the columns; else []. Raises ValueError."""
-    # A recommender's library writes user_id:token.
+    """Return the column indices of user, film and rating if this is a header row; else []. Raises ValueError."""
+    # Some recommender libraries write user_id:token.
     names = ["".join(filter(str.isalpha, cell.partition(":")[0].lower())) for cell in row]
     places = [[place for place, name in enumerate(names) if name in known] for known in _COLUMNS.values()]
     if any(places) and [len(some) for some in places] != [1, 1, 1]:
@@ -155,10 +155,10 @@ def _places_by_name(line: int, row: list[str]) -> list[int]:
 
 
 def _held_out(users: np.ndarray) -> np.ndarray:
-    """Which ratings are for testing, bool (n,): random ones of each user, three tenths rounded down."""
+    """Return the bool (n,) test mask: a random three tenths of each user's ratings, rounded down."""
     order = np.lexsort((np.random.default_rng(_SEED).random(len(users)), users))
     counts = np.bincount(users)
-    # The place of each rating among those of its user, in the drawn order.
+    # Each rating's rank among its user's ratings, in the shuffled order.
     places = np.arange(len(users)) - np.repeat(np.cumsum(counts) - counts, counts)
     is_test = np.zeros(len(users), dtype=bool)
     is_test[order] = places < np.repeat(np.floor(_HELD_OUT * counts), counts)

@@ -1,7 +1,7 @@
-"""Names of files and folders: one form for sorting and hashing, and one for messages.
+"""File and folder names: a normalised form for sorting and hashing, and a printable form for messages.
 
-The same name has different bytes on different disks: macOS stores an accent as a character of its own (NFD), Linux
-stores what was typed (mostly NFC), and an old archive has Latin-1 bytes, which are no UTF-8 at all.
+The same name has different bytes on different file systems: macOS stores an accent as a separate character (NFD), Linux
+stores what was typed (mostly NFC), and an old archive may have Latin-1 bytes, which are not valid UTF-8.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ _MOST_NAMES = 5
 
 
 def normal(name: str) -> bytes:
-    """The NFC form of a name (or path) in UTF-8: equal for two copies of a file. Other bytes stay as they are."""
+    """Return a name or path in NFC as UTF-8, which is equal for two copies of a file. Invalid bytes are kept."""
     return unicodedata.normalize("NFC", name).encode("utf-8", "surrogateescape")
 
 
 def shown(name: str | Path) -> str:
-    """The name as text that any log, page or JSON can hold: bytes that are no UTF-8 and controls are escaped."""
+    """Make a name safe for logs, pages and JSON, by escaping invalid UTF-8 and control characters."""
     text = normal(str(name)).decode("utf-8", "backslashreplace")
     if text.isprintable():
         return text
@@ -31,11 +31,11 @@ def shown(name: str | Path) -> str:
 
 
 def few(names: Sequence[str]) -> str:
-    """The first few names as shown, and the number of the others."""
+    """Format the first few names, and the number of the others."""
     more = f" and {len(names) - _MOST_NAMES:,} more" if len(names) > _MOST_NAMES else ""
     return ", ".join(map(shown, names[:_MOST_NAMES])) + more
 
 
 def reason_of(error: Exception) -> str:
-    """The text of a library's error as one line; it may quote a name."""
+    """Format a library's error as one printable line."""
     return shown(" ".join(str(error).split())) or type(error).__name__

@@ -28,7 +28,7 @@ from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_o
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
-# Files that may lie beside the archive.
+# Files that may accompany the archive.
 _NOTES = re.compile(
     r"\..*|.*\.(txt|md|csv|json|ya?ml|pdf|py|ipynb)|license|readme|thumbs\.db|desktop\.ini|__macosx", re.IGNORECASE
 )
@@ -36,7 +36,7 @@ _MOST_CLASSES = 100_000
 
 
 def find(root: Path) -> Path | None:
-    """The .npz file that `root` is, or the only one in a folder without images; else None.
+    """Return `root` if it is an .npz file, or the only .npz file in a folder without images; else None.
 
     Raises:
         DataError: the folder has several.
@@ -80,7 +80,7 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
 
 
 def _groups(contents: list[str], patients: list[str], joins_copies: bool = True) -> list[bytes]:
-    """A name for each image that those of one patient, and copies, share."""
+    """Return each image's group name, which a patient's images and duplicates share."""
     groups = [b"\0" + normal(who) if who else one.encode() for who, one in zip(patients, contents, strict=True)]
     if not joins_copies:
         return groups
@@ -90,7 +90,7 @@ def _groups(contents: list[str], patients: list[str], joins_copies: bool = True)
 def _held_out(
     numbers: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
 ) -> tuple[list[bool], str]:
-    """Whether each image is held out for testing, and how. Raises DataError: `data.group_by` leaves none."""
+    """Return whether each image is held out, and a description. Raises DataError if `data.group_by` allows none."""
     if data.is_private:
         names = _groups(contents, patients, joins_copies=False)
         return independently(names), "about a tenth of the patients, or images, is held out for testing"
@@ -104,7 +104,7 @@ def _held_out(
 
 
 def dataset(data: Data, file: Path) -> DataSet:
-    """The data set in a file. Raises DataError: it cannot be read, or holds something else."""
+    """Build the dataset of an .npz file. Raises DataError if it is unreadable or invalid."""
     where, left_out, guesses = f"data.root: {shown(file)}", LeftOut(), Guesses()
     if data.extra_images:
         raise DataError(f"data.extra_images: {shown(file)} has no headers that name types of images; remove it")
@@ -123,7 +123,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     if data.group_by is None and not any(patients):
         name_repeating({name: [values[one] for one in kept] for name, values in columns.items()}, numbers, guesses)
 
-    # An archive has no names, so the content is the name of an image.
+    # Images in an archive have no names, so their digests identify them.
     contents = [history.hashed(images[number].tobytes()) for number in kept]
     matches = history.match(before or ancestor, contents, contents)
     is_test, origin, warnings = [is_test[number] for number in kept], "those of the file", list(classes.warnings)
@@ -247,7 +247,7 @@ class ArchiveSource(ImageSource):
 
 
 def converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
-    """uint8 (n, H, W, C) as (n, channels, H, W), or as squares of a size."""
+    """Convert uint8 (n, H, W, C) to (n, channels, H, W), cropped and resized to `size` if it is given."""
     if not len(images):
         return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)
     if size is None and images.shape[-1] == channels:

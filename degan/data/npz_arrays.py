@@ -1,7 +1,7 @@
-"""The arrays of an .npz file: its images, and what the other arrays say of each.
+"""The arrays of an .npz file: its images, and the arrays that describe them.
 
-A key is a word for images or labels, or any other name, and perhaps a word for a part: `train_images`, `y_test`,
-`val_patient_id`. An array with one value for each image is a column, as of a label list.
+A key is a word for images or labels, or any other name, optionally combined with a word for a part: `train_images`,
+`y_test`, `val_patient_id`. An array with one value per image is a column, as in a label list.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from degan.settings.schema.data import NONE, Data
 _KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dict.fromkeys(
     ("labels", "label", "y", "targets"), "labels"
 )
-# The columns that name the patients without a setting.
+# The columns that are used as patient IDs without a setting.
 _PATIENTS = ("patientid", "patient")
 
 # By role, then "images", "labels", or the name of a column.
@@ -50,9 +50,9 @@ class Arrays(NamedTuple):
 
     Attributes:
         samples: the training part and the test part.
-        is_test: of each of them.
+        is_test: for each of these samples.
         valid: a validation part beside the test part; None without one.
-        columns: the unused ones, by name.
+        columns: the unused columns, by name.
     """
 
     samples: Samples
@@ -62,7 +62,7 @@ class Arrays(NamedTuple):
 
 
 def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses) -> Arrays:
-    """Read a file. Raises DataError: it cannot be read, or holds something else."""
+    """Read a file. Raises DataError if it is unreadable or invalid."""
     try:
         with open(file, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
             keys = _wanted(list(archive), left_out, data, guesses)
@@ -110,7 +110,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
     valid = None
     if apart is not None:
-        # No weight depends on this part, so one that does not fit stops no run.
+        # The weights do not depend on this part, so a mismatch is not an error.
         with contextlib.suppress(DataError):
             found = samples_of(apart)
             valid = found if (found.images.shape[1:], found.images.dtype) in kinds else None
@@ -134,7 +134,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
 
 def kind_of_key(key: str) -> str | None:
-    """Whether a key is that of "images" or of "labels"; None for any other."""
+    """Return whether a key holds "images" or "labels"; None for any other key."""
     words = _words(key)
     kinds = [_KINDS[one] for one in words if one in _KINDS]
     return kinds[0] if len(kinds) == 1 and len(words) == 1 + sum(bool(role(word)) for word in words) else None
@@ -158,7 +158,7 @@ def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) ->
 
 
 def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
-    """The arrays by part; the names of the classes; and the name of each other key without its word for a part."""
+    """Return the arrays by part, the class names, and each other key's name without its word for a part."""
     parts: _Parts = {}
     names, others = [], {}
     for key in keys:
@@ -173,7 +173,7 @@ def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, lis
             others[key] = "_".join(word for word in words if not role(word)), roles[0] if roles else "train"
 
     for key, (name, its_role) in others.items():
-        # An array of objects cannot be read, and is not needed.
+        # An object array cannot be read, and is not needed.
         with contextlib.suppress(ValueError, KeyError):
             array, images = archive[key], parts[its_role]["images"]
             if array.shape in (images.shape[:1], (*images.shape[:1], 1)) and name not in _KINDS:
@@ -182,7 +182,7 @@ def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, lis
 
 
 def _column(key: str, name: str | None, columns: list[str], where: str) -> str | None:
-    """The column that `data.<key>` names; None where it names none. Raises DataError: there is no such array."""
+    """Return the column that `data.<key>` names, or None if it is unset. Raises DataError if there is no such array."""
     if name is None or name == NONE:
         return None
     if (found := next((column for column in columns if plain(column) == plain(name)), None)) is None:
@@ -208,7 +208,7 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
 
 
 def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
-    """The parts that a column gives. Raises DataError: it marks nothing for training, or the keys name parts too."""
+    """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name parts."""
     if len(parts) > 1:
         raise DataError(f"{where} has its parts in the keys already; set data.part_column: null")
     (whole,) = parts.values()
@@ -221,12 +221,12 @@ def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftO
 
 
 def _texts(array: np.ndarray) -> list[str]:
-    """The values of a flat array as shown; bytes are UTF-8."""
+    """Convert a flat array to printable strings; bytes are decoded as UTF-8."""
     return [shown(os.fsdecode(value) if isinstance(value, bytes) else str(value)) for value in array.tolist()]
 
 
 def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
-    """An array of images or volumes as (n, slices, H, W, C). Raises DataError: it is none."""
+    """Reshape an array of images or volumes to (n, slices, H, W, C). Raises DataError if it is neither."""
     if array.ndim not in (3, 4) or not array.size or array.dtype.kind not in "uif" or not np.isfinite(array).all():
         shape = " x ".join(map(str, array.shape))
         raise DataError(
@@ -240,7 +240,7 @@ def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
 
 
 def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> list[str]:
-    """The label of each image as text; "" without labels. Raises DataError: they are no classes."""
+    """Return each image's label as text; "" without labels. Raises DataError if the labels are not classes."""
     if array is None:
         return [""] * count
     if array.shape[:1] != (count,):
@@ -253,7 +253,7 @@ def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> lis
             return [str(int(label)) for label in array[:, 0]]
         if np.isin(array, (0, 1)).all() and (array.sum(axis=1) == 1).all():
             return [str(label) for label in array.argmax(axis=1)]
-    # Such as the grades 1.0 and 1.5; without a declaration they may as well be measurements.
+    # For example the grades 1.0 and 1.5. Unless declared as classes, they could be measurements.
     if array.dtype.kind == "f" and array.shape[1] == 1 and (data.classes or data.label_map):
         return [f"{label:g}" for label in array[:, 0].tolist()]
     raise DataError(f"{where} does not give each image one class; set data.label_column: none, or {BY_CODE}")

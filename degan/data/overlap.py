@@ -1,7 +1,7 @@
-"""Keeps what a model has trained on out of the parts that measure it: copies, and the images of a warm start.
+"""Prevents leakage from training into evaluation, through duplicates or through a warm start.
 
-Samples are compared by the digests of their content. Where degan holds out the test part, copies form one group. Where
-the data gives the parts, a test image that is trained on under another name is left out.
+Samples are compared by the digests of their content. If degan holds out the test part, duplicates form one group. If
+the data provides the parts, a test image that is trained on under another name is dropped.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from degan.data.names import shown
 
 COPY = "copy of an image in another part"
 
-# An image that more patients have is a blank slice or a logo, and would join all patients into one group.
+# An image that more patients share is a blank slice or a logo, and would merge all patients into one group.
 _MOST_PATIENTS = 3
 
 T = TypeVar("T")
 
 
 def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collection[bytes] = ()) -> list[bytes]:
-    """The group of each sample, after groups that hold copies of one image have taken the first of their names.
+    """Merge the groups that share a duplicate image, under the smallest of their names, and return each sample's group.
 
     Args:
         patients: the groups that are patients.
@@ -49,9 +49,9 @@ def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collectio
 def fixed_parts(
     earlier: Sequence[Entry | None], contents: Sequence[str], inherited: Collection[str], is_resumed: bool
 ) -> list[bool | None]:
-    """For a hold-out, whether each sample must be a test sample; None for a new one. See `after_warm_start`.
+    """For a hold-out, return each sample's fixed `is_test`, or None if it is free. See `after_warm_start`.
 
-    Where the initial weights have trained on all samples, the earlier test samples stay, and `warnings` says so.
+    If the initial weights were trained on all samples, the earlier test samples stay, and `warnings` reports that.
     """
     parts = [None if entry is None else entry.is_test for entry in earlier]
     fixed = [
@@ -68,14 +68,14 @@ def after_warm_start(
     earlier: Sequence[Entry | None],
     is_resumed: bool,
 ) -> tuple[list[bool], list[str]]:
-    """Whether each sample is a test sample, where the data gives the parts; and a warning if that departs from them.
+    """Adjust user-provided parts for a warm start. Returns each sample's `is_test`, and a warning if it changed.
 
-    What the initial weights have trained on stays in the training part. If that leaves no test sample, the earlier test
-    samples stay too.
+    Samples that the initial weights were trained on stay in the training part. If that leaves no test sample, the
+    earlier test samples stay too.
 
     Args:
         given: whether the data says that each is a test sample.
-        inherited: the contents on which the initial weights have trained.
+        inherited: the digests of the samples that the initial weights were trained on.
         earlier: the entry of each sample in the run's own history if it is resumed, and else in that of `init_from`.
     """
     if not inherited or not any(given):
@@ -97,7 +97,7 @@ def after_warm_start(
 
 
 def copies(contents: Sequence[str], is_measured: Sequence[bool], used: Collection[str]) -> list[bool]:
-    """Whether each sample is left out, because it would measure a model and is among `used`; none, where all are."""
+    """Mark the evaluated samples that are in `used`, to be dropped. If that would drop all of them, mark none."""
     are_copies = [is_one and content in used for content, is_one in zip(contents, is_measured, strict=True)]
     return are_copies if sum(are_copies) < sum(is_measured) else [False] * len(contents)
 
@@ -108,7 +108,7 @@ def others(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
 
 
 def leave_out(names: Sequence[str], left_out: LeftOut) -> list[str]:
-    """Count the samples that `copies` has found; returns the warning, if there are any."""
+    """Count the samples that `copies` marked, and return a warning if there are any."""
     left_out.add(COPY, *names)
     return [
         f"{len(names):,} copies of images in another part are left out of the evaluation ({shown(name)})"
@@ -117,12 +117,12 @@ def leave_out(names: Sequence[str], left_out: LeftOut) -> list[str]:
 
 
 def trained(contents: Sequence[str], is_test: Sequence[bool]) -> set[str]:
-    """The contents of the training samples."""
+    """Return the digests of the training samples."""
     return {content for content, is_one in zip(contents, is_test, strict=True) if not is_one}
 
 
 def of_patients(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
-    """A warning if a patient has training and test samples; "" is no patient."""
+    """Warn if a patient has both training and test samples. "" means no patient."""
     known = trained(patients, is_test) - {""}
     shared = sum(is_one and patient in known for patient, is_one in zip(patients, is_test, strict=True))
     return [
@@ -132,7 +132,7 @@ def of_patients(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
 
 
 def warnings(measured: Sequence[str], used: Collection[str], inherited: Collection[str], part: str) -> list[str]:
-    """Warnings about the samples of a part, given by their contents, that a model has seen after all."""
+    """Warn of evaluated samples, given by their digests, that the model has nevertheless seen."""
     causes = {"are copies of training images": used, "were trained on in the earlier run (init_from)": inherited}
     counts = {cause: sum(content in seen for content in measured) for cause, seen in causes.items()}
     return [

@@ -1,11 +1,11 @@
-"""From a picture file to pixels: which values are black and white, transparency, turning, cropping, resizing.
+"""Converts an image file to pixels: value range, transparency, orientation, cropping and resizing.
 
-The values of 8-bit files are 0 to 255. Wider greys (16- and 32-bit integers, floats) have no such fixed range, so the
-range is chosen by one rule over all files of the data set and both parts, never for a picture alone:
+8-bit files have values from 0 to 255. Wide values (16- and 32-bit integers, and floats) have no fixed range. Their
+range is chosen over all files in both parts of the dataset, never per image:
 
 * integers: the first of 0..1, 0..255, 0..4095 (12 bits), 0..65535 (16 bits) that holds all values,
 * floats: the first of 0..1, -1..1, 0..255 that holds all values,
-* else from the lowest to the highest value of the data set.
+* otherwise from the lowest to the highest value in the dataset.
 
 `data.window` replaces this rule. The lower end becomes -1 and the upper end 1.
 """
@@ -29,7 +29,7 @@ _TURNS = {
 }
 GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
 WIDE = (INTEGERS, FLOATS)
-# Wide values whose file says what is black and white.
+# Wide values whose file defines black and white.
 OWN_RANGE = "DICOM values"
 # Those of them that are Hounsfield units. A dataset has one scale for all of them.
 CT = "CT"
@@ -42,51 +42,52 @@ _RANGES = {
 
 @dataclass(frozen=True)
 class Scale:
-    """The range of a kind of wide values that becomes 0..255; `is_usual` unless it comes from this data alone."""
+    """The range of wide values that maps to 0..255. `is_usual` is False if it is derived from this data's extremes."""
 
     low: float
     high: float
     is_usual: bool = True
 
     def apply(self, values: np.ndarray) -> np.ndarray:
-        """Any numbers to uint8 of the same shape."""
+        """Scale any numbers to uint8."""
         span = (self.high - self.low) or 1.0
         scaled = (values.astype(np.float64) - self.low) * (255.0 / span)
         return scaled.clip(0, 255).round().astype(np.uint8)
 
     def floats(self, values: np.ndarray) -> np.ndarray:
-        """Any numbers to float32 -1 to 1 of the same shape, without the rounding of `apply`."""
+        """Scale any numbers to float32 in [-1, 1], without the rounding of `apply`."""
         span = (self.high - self.low) or 1.0
         return (2 * (values.astype(np.float64) - self.low) / span - 1).clip(-1, 1).astype(np.float32)
 
     def rule(self, kind: str, samples: str) -> str:
-        """The scale of a kind of values in words; `samples` is the word for the data set's samples."""
+        """Describe the scaling of one kind of value; `samples` is the noun for the dataset's samples."""
         return f"{kind}, {self} becomes -1 to 1" + ("" if self.is_usual else f" (the range of all {samples})")
 
     def __str__(self) -> str:
         return f"{self.low:g} to {self.high:g}"
 
 
-# The range of CT scanners, from air on.
+# The range of CT scanners, starting at air.
 HOUNSFIELD = Scale(-1024, 3071)
-# Scanners pad their images with such values, which no other kind of image has as its lowest.
+# The values of air or padding in CT. No other kind of image has its minimum in this range.
 _AIR_OR_PADDING = -3100, -900
 
 
 class Ranges(dict[str, tuple[float, float]]):
-    """The lowest and the highest value of each kind in a data set."""
+    """The lowest and highest value of each kind in a dataset."""
 
     def widen(self, kind: str, low: float, high: float) -> None:
-        """Let the range of a kind hold these values, too."""
+        """Extend the range of a kind to include these values."""
         lowest, highest = self.get(kind, (low, high))
         self[kind] = min(lowest, low), max(highest, high)
 
     def scales(self, window: tuple[float, float] | None = None, is_site: bool = False) -> dict[str, Scale]:
-        """The scale of each kind of wide values that the data set has.
+        """Return the scale for each kind of wide values in the dataset.
 
         Args:
             window: the declared range of all kinds.
-            is_site: whether other sites have to infer the same; values that look like CT then get its range.
+            is_site: whether other sites must infer the same scale. Values that look like CT then get the Hounsfield
+                range.
         """
         scales = {}
         for kind in (kind for kind in WIDE if kind in self):
@@ -97,7 +98,7 @@ class Ranges(dict[str, tuple[float, float]]):
 
 
 def scale_of(kind: str, low: float, high: float) -> Scale:
-    """The scale of wide values of a data set, by the rule of the module's docstring.
+    """Choose the scale of a dataset's wide values, by the rule in the module's docstring.
 
     Args:
         kind: INTEGERS or FLOATS.
@@ -119,14 +120,14 @@ def kind_of(mode: str) -> str:
 
 
 def decode(path: Path, sample_shape: tuple[int, ...], scales: dict[str, Scale]) -> np.ndarray:
-    """A picture file as uint8 `(C, size, size)`: the middle square of `pixels_of`.
+    """Decode an image file to uint8 `(C, size, size)`, centre-cropped by `pixels_of`.
 
     Args:
         sample_shape: (1 or 3, size, size).
-        scales: for the kinds of wide values that the data set has.
+        scales: the scale for each kind of wide values in the dataset.
 
     Raises:
-        Exception: of any kind, as Pillow's decoders do.
+        Exception: Pillow's decoders may raise any type.
     """
     channels, size, _ = sample_shape
     with Image.open(path) as opened:
@@ -137,16 +138,16 @@ def decode(path: Path, sample_shape: tuple[int, ...], scales: dict[str, Scale]) 
 def pixels_of(
     image: Image.Image, channels: int, scales: dict[str, Scale], size: int | None = None, aspect: float = 1.0
 ) -> np.ndarray:
-    """An upright picture of any mode as uint8 `(C, height, width)`, on white where it is transparent.
+    """Convert an upright image of any mode to uint8 `(C, height, width)`, composited on white.
 
     Args:
-        channels: 1 for a data set that is grey, else 3.
-        scales: for the kinds of wide values that the data set has.
-        size: the side of the resulting square, in pixels; None for the whole picture at its own size.
-        aspect: height by width of a pixel; the resulting square is one in millimetres.
+        channels: 1 for a greyscale dataset, else 3.
+        scales: the scale for each kind of wide values in the dataset.
+        size: the side of the resulting centre crop, in pixels; None for the whole image at its own size.
+        aspect: a pixel's height divided by its width; the crop is square in physical units.
 
     Raises:
-        Exception: of any kind, as Pillow's decoders do.
+        Exception: Pillow's decoders may raise any type.
     """
     kind = kind_of(image.mode)
     if kind in scales:
@@ -164,14 +165,14 @@ def pixels_of(
 
 
 def upright(image: Image.Image) -> Image.Image:
-    """The image as its EXIF orientation shows it; as it is stored where the EXIF cannot be read.
+    """Apply the image's EXIF orientation, if the EXIF is readable.
 
-    `ImageOps.exif_transpose` also writes the EXIF anew, and fails at tags that have nothing to do with the orientation.
+    `ImageOps.exif_transpose` also rewrites the EXIF, and fails on tags that are unrelated to the orientation.
     """
     image.load()
     try:
         turn = _TURNS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
-    except Exception:  # Pillow raises many kinds for a damaged EXIF
+    except Exception:  # Pillow raises many types for a damaged EXIF
         turn = None
     return image if turn is None else image.transpose(turn)
 

@@ -1,4 +1,4 @@
-"""Points in the plane, in equal numbers around some places; a point's label is its place."""
+"""Gaussian mixtures in the plane, with equally many points per mode. A point's label is its mode."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from degan.data.base import PointSource
 from degan.data.data_set import DataSet, Part
 from degan.settings.schema.data import Data
 
-_REACH = 0.8  # the radius of the ring, and the coordinate of the grid's outermost places
+_REACH = 0.8  # the radius of the ring, and the coordinate of the grid's outermost centres
 _STD = 0.02
 
 
 def gaussian_ring(data: Data) -> DataSet:
-    """Points around 8 places on a circle.
+    """Points around 8 centres on a circle.
 
     Source: Metz et al., "Unrolled Generative Adversarial Networks", 2017, section 3.1, which has radius 2
     and deviation 0.02; scaled here into [-1, 1], with wider modes so that a classifier sees some spread.
@@ -24,10 +24,10 @@ def gaussian_ring(data: Data) -> DataSet:
 
 
 def gaussian_grid(data: Data) -> DataSet:
-    """Points around the places of a 5 x 5 grid. Place 0 is at (-0.8, -0.8), place 1 above it at (-0.8, -0.4).
+    """Points around the centres of a 5 x 5 grid. Centre 0 is at (-0.8, -0.8), and centre 1 at (-0.8, -0.4).
 
-    Source: the released code of Gulrajani et al., "Improved Training of Wasserstein GANs", 2017, whose places are
-    2 apart with a deviation of 0.05; scaled here into [-1, 1], with wider modes, as in the ring.
+    Source: the released code of Gulrajani et al., "Improved Training of Wasserstein GANs", 2017, whose centres are 2
+    apart with a deviation of 0.05; scaled here into [-1, 1], with wider modes, as in the ring.
     """
     line = np.linspace(-_REACH, _REACH, 5)
     places = np.stack(np.meshgrid(line, line, indexing="ij"), axis=-1).reshape(-1, 2)
@@ -35,7 +35,7 @@ def gaussian_grid(data: Data) -> DataSet:
 
 
 def _around(places: np.ndarray, counts: dict[Part, int], seeds: dict[Part, int]) -> DataSet:
-    """Points that take turns around the places, float `(modes, 2)`."""
+    """Draw points around the centres `places`, float `(modes, 2)`, in round-robin order."""
 
     def read(part: Part) -> PointSource:
         labels = np.arange(counts[part]) % len(places)
@@ -43,6 +43,6 @@ def _around(places: np.ndarray, counts: dict[Part, int], seeds: dict[Part, int])
         points = np.clip(places[labels] + _STD * noise, -1, 1)
         return PointSource(points, labels, [str(mode) for mode in range(len(places))])
 
-    # Two hosts may round a sine differently, so the constants identify the points.
+    # Two hosts may round a sine differently, so the digest covers the constants instead of the points.
     constants = repr((len(places), _REACH, _STD, counts, seeds)).encode()
     return DataSet(read, parts="drawn apart", values="points in a plane, -1 to 1", content=lambda: [constants])

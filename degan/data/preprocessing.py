@@ -1,7 +1,7 @@
-"""How a run has turned its data into samples: all that is needed to treat one more file alike.
+"""Records how a run converted its data into samples, so that new files can be preprocessed identically.
 
-Training infers some of this from the whole dataset, such as the range of 16-bit images. A model keeps what was
-inferred, so a prediction never depends on the files beside its own. What a run has not recorded stays unknown.
+Training infers some of this from the whole dataset, such as the range of 16-bit images. A model stores what was
+inferred, so a prediction never depends on the other input files. What a run did not record stays unknown.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from degan.data.history import History
 from degan.data.pixels import CT, HOUNSFIELD, OWN_RANGE, RULE_OF_8_BITS, WIDE, Scale
 from degan.settings.schema.data import Data, Own
 
-# Who has made the samples: degan of a folder or an .npz file, degan of a built-in dataset, or the user's `dataset`.
+# Where the samples came from: a folder or .npz file, a built-in dataset, or the user's `dataset`.
 Origin = Literal["files", "built_in", "dataset"]
 EIGHT_BITS = "8 bits"
 
 
 class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
-    """The steps from an image to a sample, in their order; None for a step that is not taken.
+    """The steps from an image to a sample, in order; None for a step that is skipped.
 
     Attributes:
-        ranges: by the kind of values, those that become black and white. An image of another kind has no known range,
-            but `free` floats of a dataset stay as they are, and `DICOM values` have that of their file.
-        window: `data.window`, where the ranges are declared and not inferred.
-        kinds: of a custom dataset, whether it gave `8 bits` and `free` floats; None where that is unknown.
-        plane, reading: as of `degan.data.folder.reading.Reading`; `reading` is None where it is unknown.
-        jpeg_draft: the side that Pillow's `draft` gets, so that a large JPEG is decoded at a fraction of its size.
-        orientation, background, mode: the image is turned upright, put on this colour, and converted to this mode.
+        ranges: by kind of values, the values that map to black and white. Other kinds have no known range, except that
+            a custom dataset's `free` floats are unchanged, and `DICOM values` use their file's range.
+        window: `data.window`, if the ranges are declared instead of inferred.
+        kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
+        plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None where it is unknown.
+        jpeg_draft: the size passed to Pillow's `draft`, which decodes a large JPEG at a fraction of its size.
+        orientation, background, mode: the image is rotated upright, composited on this colour, and converted to this
+            mode.
         crop, size, resize: its largest central square is resampled to this side with this filter.
         mean, std: a sample is `(pixels - mean) / std` for pixels from 0 to 255, with its channels first.
     """
@@ -56,11 +57,11 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def scales(self) -> dict[str, Scale]:
-        """The ranges as the readers take them."""
+        """The ranges in the form that the decoders take."""
         return {kind: Scale(*ends) for kind, ends in self.ranges.items() if kind != EIGHT_BITS}
 
     def with_window(self, window: tuple[float, float]) -> Preprocessing:
-        """The same with one range for all values of more than 8 bits, as `data.window` declares it."""
+        """Return a copy with one range for all values of more than 8 bits, as `data.window` declares it."""
         kinds = (*WIDE, FREE) if self.origin == "dataset" else (*WIDE, OWN_RANGE)
         narrow = {kind: ends for kind, ends in self.ranges.items() if kind == EIGHT_BITS}
         return msgspec.structs.replace(self, window=window, ranges=narrow | dict.fromkeys(kinds, window))
@@ -69,17 +70,17 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
 def of_run(
     data: Data, sample_shape: tuple[int, ...], history: History | None, found: Found | None, is_current: bool
 ) -> Preprocessing:
-    """The preprocessing of a run, by its settings and the records of one worker.
+    """Derive a run's preprocessing from its settings and one worker's records.
 
     Args:
-        history, found: None where the folder lacks them, as that of a study's organiser does.
-        is_current: without a history, whether the sites are known to read DICOM and NIfTI by today's rules.
+        history, found: None if the run folder lacks them, as a study organiser's does.
+        is_current: without a history, whether the sites are known to use the latest DICOM and NIfTI rules.
     """
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
     scales = dict(history.scales) if history else _stored_scales(found.scales if found else {})
     reading = history.reading if history else LATEST if is_current else None
     if origin == "files" and isinstance(data.split, Own) and history is None and is_current:
-        # The organiser has read no data, but every site scales CT so.
+        # The organiser has read no data, but every site scales CT this way.
         scales.setdefault(CT, HOUNSFIELD)
 
     steps = Preprocessing(origin=origin, ranges={kind: (one.low, one.high) for kind, one in scales.items()})
@@ -110,7 +111,7 @@ def of_run(
 
 
 def _stored_scales(texts: Mapping[str, str]) -> dict[str, Scale]:
-    """The scales of a run that is older than its history. Its summary has them as `0 to 4095`, in six digits."""
+    """Parse the scales of a run that predates histories. Its summary has them as `0 to 4095`, to six digits."""
     scales = {}
     for kind, text in texts.items():
         low, _, high = text.partition(" to ")

@@ -19,19 +19,19 @@ _PURPOSE = 0x5A4D  # keeps this stream of random numbers apart from others drawn
 
 
 class Reader(Protocol):
-    """Reads the batches of a shard, perhaps ahead; `degan.training.loader.Loader`.
+    """Loads the batches of a shard, possibly with prefetching; see `degan.training.loader.Loader`.
 
     Attributes:
-        wait_s: how long the training has waited for batches in all.
+        wait_s: the total time that training has waited for batches.
     """
 
     wait_s: float
 
     def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
-        """The batch with this number, from 0 over all epochs, which has the samples at `indices` of the source."""
+        """Return batch `number`, counted from 0 across epochs, which has the source's samples at `indices`."""
 
     def close(self) -> None:
-        """End the processes that read ahead; a further batch starts them again."""
+        """Stop the prefetching processes. Requesting another batch restarts them."""
 
 
 class Shard:
@@ -43,12 +43,12 @@ class Shard:
     Args:
         source: the data.
         indices: integers `(k,)`, the samples of `source` that this worker holds.
-        seed: of the experiment, >= 0.
+        seed: the experiment's seed, >= 0.
         worker: this worker's number, >= 0.
         batch_size: samples in a batch.
 
     Attributes:
-        reader: of `next_batch`; None for the source itself.
+        reader: loads the batches for `next_batch`; None to read from the source directly.
 
     Raises:
         DataError: the shard is empty.
@@ -75,22 +75,22 @@ class Shard:
 
     @property
     def indices(self) -> np.ndarray:
-        """Of this worker's samples in `source`, int64 `(len(self),)`, in the order of `take`."""
+        """The indices of this worker's samples in `source`, int64 `(len(self),)`, in the order of `take`."""
         return self._indices.copy()
 
     @property
     def labels(self) -> np.ndarray:
-        """Of this worker's samples, int64 `(len(self),)`, in the order of `take`."""
+        """The labels of this worker's samples, int64 `(len(self),)`, in the order of `take`."""
         return np.asarray(self._source.labels[self._indices])
 
     @property
     def groups(self) -> np.ndarray:
-        """As `labels`: equal for the samples of one patient or volume, and different for all others."""
+        """Each sample's group, in the order of `labels`: equal only for the samples of one patient or volume."""
         return self._indices if self._source.groups is None else np.asarray(self._source.groups[self._indices])
 
     @property
     def batches_per_epoch(self) -> int:
-        """Whole batches in one epoch; at least 1."""
+        """The number of full batches in one epoch; at least 1."""
         return self._per_epoch
 
     @property
@@ -100,16 +100,16 @@ class Shard:
 
     @property
     def drawn(self) -> int:
-        """How many samples have been taken in all, earlier epochs included."""
+        """The total number of samples drawn, across all epochs."""
         return (self._epoch * self._per_epoch + self._batch) * self._batch_size
 
     @property
     def wait_s(self) -> float:
-        """How long `next_batch` has waited for its reader in all."""
+        """The total time that `next_batch` has waited for its reader."""
         return 0.0 if self.reader is None else self.reader.wait_s
 
     def close(self) -> None:
-        """End the processes of the reader."""
+        """Stop the reader's processes."""
         if self.reader is not None:
             self.reader.close()
 
@@ -126,7 +126,7 @@ class Shard:
         return batch
 
     def batches_from(self, number: int) -> Iterator[tuple[int, np.ndarray]]:
-        """The number and the indices of each batch from this one on; the position stays."""
+        """Yield the number and indices of each batch from this one on, without changing the position."""
         size, batches = self._batch_size, self.batches_per_epoch
         for epoch in itertools.count(number // batches):
             order = self._permutation(epoch)
@@ -138,11 +138,11 @@ class Shard:
         return np.bincount(self.labels, minlength=classes) > 0
 
     def take(self, numbers: np.ndarray) -> Batch:
-        """The samples with these numbers, integers in `range(len(self))`; the position stays."""
+        """Return the samples at these indices in `range(len(self))`, without changing the position."""
         return self._source.batch(self._indices[numbers])
 
     def rewound(self) -> Shard:
-        """Another shard of the same samples and reader, before its first batch."""
+        """Return a new shard with the same samples and reader, positioned before its first batch."""
         shard = Shard(self._source, self._indices, self._seed, self._worker, self._batch_size)
         shard.reader = self.reader
         return shard
@@ -160,7 +160,7 @@ class Shard:
         """Continue at the position of `state`.
 
         Raises:
-            DataError: the state is of another batch size or another number of samples.
+            DataError: the state has a different batch size or number of samples.
         """
         for key, words, mine in (
             ("batch_size", "batches of", self._batch_size),
@@ -175,7 +175,7 @@ class Shard:
         self._order = self._permutation(self._epoch)
 
     def continue_after(self, state: dict[str, int]) -> None:
-        """Continue after as many batches as `state` has drawn from a shard of other samples."""
+        """Continue after the number of batches that `state` drew from a shard with different samples."""
         batches = state["epoch"] * max(1, state["samples"] // state["batch_size"]) + state["batch"]
         self._epoch, self._batch = divmod(batches, self.batches_per_epoch)
         self._order = self._permutation(self._epoch)

@@ -1,7 +1,7 @@
-"""The data sets by name: `prepare` makes sure that a data set is there, `load` reads one part of the set.
+"""The dataset registry: `prepare` checks that a dataset is available, and `load` reads one of its parts.
 
-A data set is one function, from the settings to a `DataSet`; `degan.data.digits` is a short one. To add a data set,
-write its function, and put its name here and in `degan.settings.schema.data.Data`.
+A dataset is a function from the settings to a `DataSet`; `degan.data.digits` is a short example. To add one, write its
+function, and add its name here and in `degan.settings.schema.data.Data`.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ DATA_SETS: dict[str, Callable[[Data], DataSet]] = {
 
 
 def prepare(data: Data) -> Found:
-    """The record of a data set, after a check that both parts are there and can be read.
+    """Check that both parts of a dataset are readable, and return its summary.
 
-    Missing data is downloaded if `data.download` asks for that. Safe when several processes call it at once: one
-    downloads, or looks at the pictures, and the others wait.
+    Missing data is downloaded if `data.download` is set. Several processes may call this at once: one downloads or
+    scans the images while the others wait.
 
     Raises:
         DataError: the data is missing or not readable, or could not be downloaded; the message says what to do.
@@ -48,7 +48,7 @@ def prepare(data: Data) -> Found:
 
 
 def dataset(data: Data) -> DataSet:
-    """One reading of a data set, which gives its record and all parts. Raises as `prepare`."""
+    """Read a dataset once, for its summary and all parts. Raises the same errors as `prepare`."""
     read = DATA_SETS[data.name]
     if data.is_external:
         return read(data)
@@ -58,11 +58,11 @@ def dataset(data: Data) -> DataSet:
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:
-    """One part of a data set, at the model's size. Raises as `prepare`.
+    """Load one part of a dataset, at the model's image size. Raises the same errors as `prepare`.
 
     Args:
         data: the settings; `split` and `batch_size` are not read.
-        image_size: side of the square images, in pixels; points, ratings and own data ignore it.
+        image_size: the side of the square images, in pixels; ignored for points, ratings and custom datasets.
         part: "train" or "test"; the two are disjoint.
     """
     if part not in PARTS:

@@ -1,7 +1,7 @@
-"""MNIST, Fashion-MNIST and CIFAR-10 through torchvision: found, downloaded once, read.
+"""MNIST, Fashion-MNIST and CIFAR-10, downloaded and read through torchvision.
 
-A download goes to a temporary folder under `data.root`. The files are moved one by one when all are complete,
-so a process that dies half-way leaves no truncated file that looks like the data.
+A download goes to a temporary folder under `data.root`, and the files are moved into place once all are complete. A
+process that dies halfway therefore leaves no truncated file that looks valid.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _BATCHES = (*(f"data_batch_{number}" for number in range(1, 6)), "test_batch", "
 
 
 class _Set(NamedTuple):
-    """The name of a data set's class in torchvision, and where this keeps its files below `data.root`."""
+    """The name of a dataset's class in torchvision, and the location of its files below `data.root`."""
 
     reader: str
     folder: str
@@ -40,8 +40,8 @@ class _Set(NamedTuple):
         return [path for name in self.files if not (path := root / self.folder / name).is_file()]
 
     def open(self, root: Path, part: Part, download: bool = False) -> Any:
-        """torchvision's dataset. Raises Exception: of many kinds, for a damaged file, the network or the disk."""
-        # Imported here, so that the other data sets do not wait for torchvision.
+        """Return torchvision's dataset. A damaged file, the network or the disk may raise any exception."""
+        # Imported lazily, so that the other datasets do not pay for importing torchvision.
         from torchvision import datasets
 
         with warnings.catch_warnings():
@@ -59,7 +59,7 @@ _SETS = {
 
 
 def torchvision_set(data: Data) -> DataSet:
-    """One of the three, downloaded first if the settings ask for that.
+    """Load one of the three datasets, downloading it first if `data.download` is set.
 
     Raises:
         DataError: a file is missing or damaged, or the download failed.

@@ -1,5 +1,5 @@
-"""A person's own dataset: each sample is looked at once at the start, and read again when it is needed.
+"""Custom datasets. Each sample is scanned once at startup, and read again whenever it is needed.
 
-So a dataset may change its samples at random, or be larger than the memory. `given` has the forms of a dataset,
-`sample` those of a sample, and `classes` those of a label; `source` is the data set's function.
+A dataset may therefore augment its samples at random, or be larger than memory. `given` handles the accepted forms of a
+dataset, `sample` those of a sample, and `classes` those of a label; `source` builds the dataset.
 """

@@ -1,11 +1,11 @@
-"""The labels and the names of classes, in the forms in which people have them.
+"""The accepted forms of labels and class names.
 
-| a label | is |
+| label | meaning |
 | --- | --- |
-| a whole number of any type, also as a float or in an array of one value | the class's number |
-| a one-hot vector | the place of its 1 |
-| a text | the class's name; without names in the dataset they are numbered in their order |
-| None | no label; a dataset without labels is one class |
+| an integer of any type, also as a float or a one-element array | the class index |
+| a one-hot vector | the index of its 1 |
+| a string | the class name; if the dataset lists no names, they are numbered in sorted order |
+| None | no label; a dataset without labels has one class |
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _LONGEST = 60
 
 
 class Label(NamedTuple):
-    """A label as it was given.
+    """A parsed label.
 
     Attributes:
-        value: the class's number or name; None for no label.
-        classes: how many classes there are at least.
+        value: the class index or name; None for no label.
+        classes: the minimum number of classes that it implies.
     """
 
     value: int | str | None
@@ -36,7 +36,7 @@ class Label(NamedTuple):
 
 
 def label_of(given: Any) -> Label:
-    """A label in any of the forms above. Raises ValueError."""
+    """Parse a label in any of the forms above. Raises ValueError."""
     if given is None:
         return Label(None)
     values = array_of(given)
@@ -55,18 +55,18 @@ def label_of(given: Any) -> Label:
 
 
 def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
-    """The names of a dataset's classes: its `classes`, or those among the `features` of Hugging Face.
+    """Return a dataset's class names: its `classes`, or those in its Hugging Face `features`.
 
     Args:
         column: `data.label_column`.
 
     Returns:
-        Nothing where the dataset does not name them.
+        An empty tuple if the dataset does not name its classes.
 
     Raises:
         UsageError: the names have no order.
     """
-    if isinstance(dataset, Subset):  # as `random_split` gives it
+    if isinstance(dataset, Subset):  # as returned by `random_split`
         return names_of(dataset.dataset, column)
     names, features = getattr(dataset, "classes", None), getattr(dataset, "features", None)
     if names is None and isinstance(features, Mapping):
@@ -88,10 +88,10 @@ def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
 
 
 def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
-    """The labels of a part that change if it is numbered by the classes of all parts, `names`, and not by its `own`.
+    """Map the labels that change when a part's `own` classes are replaced by `names`, the classes of all parts.
 
     Raises:
-        DataError: a class has another label in each, and neither has all classes.
+        DataError: a class has different labels in the two lists, and `names` does not include all of `own`.
     """
     moved = {label: names.index(name) for label, name in enumerate(own) if name in names and names[label] != name}
     if moved and not set(own) <= set(names):
@@ -102,14 +102,14 @@ def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
 
 
 def agree(names: Sequence[str], parts: Sequence[Sequence[Label]]) -> tuple[tuple[str, ...], list[np.ndarray]]:
-    """The names of the classes, and the labels of each part by number, int64; 0 for a part without labels.
+    """Return the common class names, and each part's int64 labels; 0 for a part without labels.
 
     Args:
-        names: of the classes; empty where the dataset does not name them.
+        names: the class names; empty if the dataset does not name them.
         parts: the labels of each part, all of one type.
 
     Raises:
-        DataError: a label is none of the classes, or one part has names and the other numbers.
+        DataError: a label is not one of the classes, or one part has names and another has indices.
     """
     known = [label for part in parts for label in part if label.value is not None]
     words = sorted({label.value for label in known if isinstance(label.value, str)})

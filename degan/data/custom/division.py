@@ -1,8 +1,8 @@
-"""The training and the test part of a custom dataset, such that no test sample has been trained on.
+"""Splits a custom dataset into training and test parts, so that no test sample has been trained on.
 
-Where degan holds out the test part, copies of a sample stay together, and what an earlier reading or the run of
-`init_from` has trained on stays in training. Where the user gives the parts, test samples that the run of `init_from`
-has trained on are left out. A stored run keeps its parts.
+If degan holds out the test part, duplicates stay together, and samples that an earlier start or the `init_from` run
+trained on stay in training. If the user provides the parts, test samples that the `init_from` run trained on are
+dropped. A stored run keeps its parts.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from degan.data.history import History, Rules
 from degan.data.holdout import hold_out
 from degan.settings.schema.data import Data
 
-# With more samples for each distinct one, as in a table of a few categories, equal samples are no copies.
+# With more samples per distinct value, as in a table of a few categories, equal samples are not duplicates.
 MOST_COPIES = 10
 
 
 class Division(NamedTuple):
-    """The parts.
+    """The assignment of samples to parts.
 
     Attributes:
-        is_test: of each sample; None for one that is left out.
+        is_test: for each sample; None if it is dropped.
         rules, inherited: for the run's `History`.
     """
 
@@ -35,7 +35,7 @@ class Division(NamedTuple):
 
 
 def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> Division:
-    """The division of samples whose parts the user gives. Raises DataError: a history is damaged."""
+    """Assign the samples of user-provided parts. Raises DataError if a history is damaged."""
     before = history.of_run(data)
     rules, inherited = _rules(data, before)
     are_known = overlap.copies(contents, is_test, set(inherited))
@@ -54,11 +54,11 @@ def of_one_dataset(
     groups: Sequence[int],
     data: Data,
 ) -> Division:
-    """The division of a single dataset. Raises DataError: a history is damaged.
+    """Assign the samples of a single dataset. Raises DataError if a history is damaged.
 
     Args:
         tenth: whether each sample is in the seeded tenth; these come last.
-        groups: of each sample its patient, or its number.
+        groups: each sample's patient, or else its index.
     """
     before = history.of_run(data)
     rules, inherited = _rules(data, before)
@@ -80,26 +80,26 @@ def of_one_dataset(
 
 
 def can_have_copies(contents: Sequence[str]) -> bool:
-    """Whether equal samples are rare enough to be copies."""
+    """Whether equal samples are rare enough to be treated as duplicates."""
     return len(contents) <= MOST_COPIES * len(set(contents))
 
 
 def _rules(data: Data, before: History | None) -> tuple[Rules, list[str]]:
-    """The rules of the run, and the contents on which its initial weights have trained."""
+    """Return the run's rules, and the digests of the samples that its initial weights were trained on."""
     if before is None and history.first_release(data) is not None:
         return Rules.GUESSED, []
     return Rules.CURRENT if before is None else before.version, history.inherited(data, before)
 
 
 def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed: bool) -> list[bool | None]:
-    """Whether each sample was a test sample; None for a new one. Copies take the earlier parts in their order."""
+    """Return whether each sample was a test sample, or None if it is new. Duplicates are matched in order."""
     if earlier is None:
         return [None] * len(contents)
     parts: dict[str, list[bool]] = defaultdict(list)
     for entry in reversed((*earlier.entries, *earlier.removed)):
         parts[entry.content].append(entry.is_test)
     found = [parts[content].pop() if parts.get(content) else None for content in contents]
-    # Samples that are changed at random are not found again, and a resumed run has had the seeded tenth of them.
+    # Randomly augmented samples cannot be matched; a resumed run of such data used the seeded tenth.
     is_lost = is_resumed and 2 * (len(found) - found.count(None)) < len(earlier.entries)
     return [None] * len(contents) if is_lost else found
 

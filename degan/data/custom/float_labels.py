@@ -1,6 +1,6 @@
-"""Whole floats and one-hot rows beside a classifier's loss: class labels, or targets that the loss gets as they are?
+"""Decides whether integral floats and one-hot rows are class labels, or raw targets for a custom loss.
 
-The loss decides, in a trial on two items. It keeps its targets if it can use them.
+The loss is tried on two items. If it accepts the targets as they are, they stay raw.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from degan.errors import UsageError
 
 
 def is_usable(take: Callable[[], Any]) -> bool:
-    """Whether the user's loss, in either form, gives a number for their classifier on the batch of this function."""
+    """Whether the user's loss, in either signature, works for their classifier on the batch that `take` returns."""
     loss = user_code.optional("loss")
     with user_code.same_numbers(), torch.no_grad(), contextlib.suppress(UsageError):
         batch, network = take(), user_code.made("classifier", "classifier.name")

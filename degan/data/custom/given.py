@@ -1,14 +1,14 @@
-"""The forms in which people have their data, as datasets with a length and numbered items.
+"""Converts the accepted forms of user data into map-style datasets.
 
 | given | becomes |
 | --- | --- |
 | a dataset, an array, a tensor, or a list of items | itself |
-| `(pictures, labels)`, or `{"image": pictures, "label": labels}` | one dataset of pairs |
+| `(images, labels)`, or `{"image": images, "label": labels}` | one dataset of pairs |
 | `(train, test)`, or `{"train": train, "test": test}`, each in one of the forms above | two datasets |
-| `{"x_train": pictures, "y_train": labels, "x_test": ..., "y_test": ...}` | the same |
+| `{"x_train": images, "y_train": labels, "x_test": ..., "y_test": ...}` | two datasets |
 
-An item is a sample, a pair (sample, label), or a map, a named tuple or a dataclass with the usual names of both.
-`data.label_column` names the key of the label instead; it is `column` below.
+An item is a sample, a pair (sample, label), or a mapping, named tuple or dataclass with conventional field names.
+`data.label_column` can name the label's key instead; it is `column` below.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _SEED = 20251
 
 
 class Columns:
-    """Samples and labels that lie apart, as one dataset of pairs. Raises UsageError: they are not equally many."""
+    """Zips separate samples and labels into a dataset of pairs. Raises UsageError if their lengths differ."""
 
     def __init__(self, samples: Any, labels: Any, fields: Mapping[Any, Any] | None = None) -> None:
         if len(samples) != len(labels):
@@ -54,7 +54,7 @@ class Columns:
 
 
 def datasets_of(given: Any, column: str | None = None) -> list[Any]:
-    """One dataset; or two, for training and for testing.
+    """Return one dataset, or a training and a test dataset.
 
     Raises:
         UsageError: the data is in none of the forms above.
@@ -63,7 +63,7 @@ def datasets_of(given: Any, column: str | None = None) -> list[Any]:
     if isinstance(given, Mapping) and "train" in given:
         tests = [given[name] for name in TESTS if given.get(name) is not None]
         return [_dataset(part, column) for part in (given["train"], *tests[:1])]
-    # Two items are no dataset that could be trained on, so a list of two is a pair as well, as `random_split` gives it.
+    # Two items are too few to train on, so a list of two is a pair too, as `random_split` returns it.
     if isinstance(given, tuple | list) and len(given) == 2 and _fields(given) is None:
         first, second = given
         if second is None:
@@ -80,10 +80,10 @@ def datasets_of(given: Any, column: str | None = None) -> list[Any]:
 def numbers_of_parts(
     datasets: Sequence[Any], patients: Sequence[np.ndarray] | None = None
 ) -> list[tuple[Any, np.ndarray]]:
-    """The dataset and the item numbers of the training part, and of the test part: a seeded tenth of a single dataset.
+    """Return the dataset and item indices of the training and the test part. A single dataset holds out a seeded tenth.
 
     Args:
-        patients: of each dataset's items; the tenth then consists of whole patients.
+        patients: the patient of each dataset's items; the tenth then consists of whole patients.
 
     Raises:
         UsageError: too many datasets, or too few samples.
@@ -104,7 +104,7 @@ def numbers_of_parts(
 
 
 def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    """`{"x_train": x, "y_train": y, ...}`, as npz files have it, as `{"train": {"x": x, "y": y}, ...}`."""
+    """Convert npz-style `{"x_train": x, "y_train": y, ...}` to `{"train": {"x": x, "y": y}, ...}`."""
     found = {}
     for part in ("train", *TESTS):
         names = [name for name in map(str, given) if part in name and part != name]
@@ -113,16 +113,16 @@ def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
 
 
 def _dataset(given: Any, column: str | None = None) -> Any:
-    """One dataset. Raises UsageError."""
+    """Convert to a single dataset. Raises UsageError."""
     if isinstance(given, str | Path):
         fix = "for a folder of images set data: {name: folder, root: ...}"
         raise UsageError(f"your data is the name {given}; {fix}")
-    if hasattr(given, "iloc"):  # pandas numbers its rows there alone
+    if hasattr(given, "iloc"):  # pandas: `[]` does not index rows
         if set(getattr(given, "columns", ())) & set(LABELS):
             raise UsageError("your data is a table with labels among its columns; give two arrays, (samples, labels)")
         return given.to_numpy()
     columns = _fields(given)
-    if columns is not None and 0 not in list(columns):  # h5py takes no number for a name
+    if columns is not None and 0 not in list(columns):  # h5py rejects an integer key, so test a list
         samples, labels = _named(columns, "your data", column)
         if labels is None:
             return _dataset(samples)
@@ -135,10 +135,10 @@ def _dataset(given: Any, column: str | None = None) -> Any:
 
 
 def parted(item: Any, column: str | None = None) -> tuple[Any, Any]:
-    """The sample and the label of an item; None where it has no label.
+    """Split an item into its sample and its label, which may be None.
 
     Raises:
-        UsageError: the item has names, and does not say by them which value is the picture, or the label.
+        UsageError: the item's field names do not identify the image or the label.
     """
     fields = None if type(item) is tuple else _fields(item)
     if fields is not None:
@@ -149,7 +149,7 @@ def parted(item: Any, column: str | None = None) -> tuple[Any, Any]:
 
 
 def _fields(given: Any) -> Mapping[Any, Any] | None:
-    """The values of a map, a dataclass or a named tuple by their names; None of anything else."""
+    """Return the fields of a mapping, dataclass or named tuple by name; None for anything else."""
     if isinstance(given, Mapping):
         return given
     if dataclasses.is_dataclass(given) and not hasattr(given, "__getitem__"):
@@ -158,7 +158,7 @@ def _fields(given: Any) -> Mapping[Any, Any] | None:
 
 
 def _named(fields: Mapping[Any, Any], whose: str, column: str | None) -> tuple[Any, Any]:
-    """The values under the usual name of a sample, and under that of a label or `column`. Raises UsageError."""
+    """Return the sample and the label, found by their conventional names or by `column`. Raises UsageError."""
     samples, labels = ([name for name in fields if str(name).casefold() in usual] for usual in (SAMPLES, LABELS))
     if column is not None:
         labels = [] if column == NONE else [named_key(fields, column)]
@@ -172,7 +172,7 @@ def _named(fields: Mapping[Any, Any], whose: str, column: str | None) -> tuple[A
 
 
 def named_key(fields: Mapping[Any, Any], column: str) -> Any:
-    """The key that `data.label_column` names. Raises DataError: there is none."""
+    """Return the key that `data.label_column` names. Raises DataError if it is missing."""
     for key in fields:
         if str(key) == column:
             return key
@@ -190,16 +190,16 @@ def check_column(dataset: Any, column: str | None) -> None:
 
 
 def warn_of_guess(key: Any) -> None:
-    """Warn that a key was taken for the label because of its name; `label` is the documented one."""
+    """Warn that a key was guessed to be the label from its name, unless it is the documented `label`."""
     if key != LABEL:
         user_code.warn(f"the key {key} of your dataset is taken for its class label; write data.label_column: {key}")
 
 
-# --- one item, or many? -----------------------------------------------------------------------------
+# --- distinguishing items from datasets -------------------------------------------------------------
 
 
 def is_item(given: Any) -> bool:
-    """Whether this is certainly one item, and no dataset."""
+    """Whether this is certainly a single item, not a dataset."""
     if isinstance(given, Image.Image):
         return True
     fields = _fields(given)
@@ -211,7 +211,7 @@ def is_item(given: Any) -> bool:
 
 
 def are_labels(samples: Any, given: Any) -> bool:
-    """Whether these are the labels of those samples: a row or a column of them, or one-hot rows."""
+    """Whether `given` holds the labels of `samples`: a row or column of labels, or one-hot rows."""
     if isinstance(samples, Image.Image) or len(_shape(samples) or (0, 0)) < 2:
         return False
     if isinstance(given, Sequence) and not isinstance(given, str | bytes) and len(given):
@@ -232,18 +232,18 @@ def is_one_hot(given: Any) -> bool:
 
 
 def array_of(given: Any) -> np.ndarray:
-    """A tensor of any device, or anything else, as an array."""
+    """Convert a tensor on any device, or any other value, to an array."""
     return given.detach().cpu().numpy() if isinstance(given, torch.Tensor) else np.asarray(given)
 
 
 def _is_dataset(given: Any) -> bool:
-    """Whether this is certainly a dataset: an object of its own kind with numbered items."""
+    """Whether this is certainly a dataset: an indexable object that is not an array, sequence, mapping or image."""
     is_numbered = hasattr(given, "__getitem__") and hasattr(given, "__len__")
     return is_numbered and _shape(given) is None and not isinstance(given, Sequence | Mapping | Image.Image)
 
 
 def _is_label_of(sample: Any, label: Any) -> bool:
-    """Whether this is the label of that one sample."""
+    """Whether `label` is the label of the single `sample`."""
     if _is_label(label):
         return True
     is_vector = len(_shape(label) or ()) == 1 and is_one_hot(label)
@@ -251,7 +251,7 @@ def _is_label_of(sample: Any, label: Any) -> bool:
 
 
 def _is_label(given: Any) -> bool:
-    """Whether this is one label: a number, a name, or none."""
+    """Whether this is a single label: a number, a name or None."""
     return given is None or isinstance(given, str | bytes) or _is_number(given) or _shape(given) == ()
 
 
@@ -260,5 +260,5 @@ def _is_number(given: Any) -> bool:
 
 
 def _shape(given: Any) -> tuple[int, ...] | None:
-    """The shape of an array or a tensor; None of anything else."""
+    """Return the shape of an array or tensor; None for anything else."""
     return tuple(given.shape) if hasattr(given, "__array__") and hasattr(given, "shape") else None

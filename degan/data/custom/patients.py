@@ -15,10 +15,10 @@ from degan.settings.schema.data import NONE
 
 
 def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarray] | None:
-    """For each dataset the patient of each item, int64, numbered across all of them; None without `data.group_by`.
+    """Return each dataset's int64 patient IDs, numbered across all datasets; None without `data.group_by`.
 
     Raises:
-        UsageError: an item names no patient.
+        UsageError: an item has no patient.
     """
     if group_by is None or group_by == NONE:
         return None
@@ -30,7 +30,7 @@ def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarra
 
 
 def shared(patients: Sequence[np.ndarray]) -> list[str]:
-    """A warning for each held-out part, after the training part, that has patients who are trained on."""
+    """Warn of each held-out part that shares patients with the training part, which comes first."""
     counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
     return [
         f"{count:,} of {total:,} {name} samples are of patients who have training samples too, so the {name} results "

@@ -1,4 +1,4 @@
-"""A raw dataset: its items reach the user's loss as a `DataLoader` would give them, collated and otherwise unchanged.
+"""Raw datasets, whose items reach the user's loss as from a `DataLoader`: collated, but otherwise unchanged.
 
 | given | becomes |
 | --- | --- |
@@ -6,9 +6,9 @@
 | a tuple or a dict of arrays or tensors of one length | a dataset of their rows |
 | `(train, test)`, or `{"train": train, "test": test}`, each in one of these forms | two datasets |
 
-The items of a small dataset are read once at the start, to find copies. Those of a large one are read only when they
-are needed, unless a split by classes or `data.classes` needs their labels. With `data.classes` the loss gets each label
-as the number of its declared class.
+A small dataset's items are read once at startup, to find duplicates. A large dataset's items are read only on demand,
+unless a split by class or `data.classes` needs their labels. With `data.classes`, the loss receives each label as the
+index of its declared class.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE, Data
 
-# The splits that do not look at labels.
+# The splits that do not use labels.
 WITHOUT_LABELS = ("iid", "all", "sample", "own")
 OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
-# A part in the name of a column, as in `x_train` and `Xtest`; `strain` and `value` have none.
+# Matches a part in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
 
 class Rows:
-    """Columns of one length as a dataset of tuples, named tuples or dicts. Raises DataError: the lengths differ."""
+    """Zips columns into a dataset of tuples, named tuples or dicts. Raises DataError if their lengths differ."""
 
     def __init__(self, columns: Sequence[Any] | Mapping[Any, Any]) -> None:
         self._keys = list(columns) if isinstance(columns, Mapping) else None
@@ -64,7 +64,7 @@ class Rows:
 
 
 class RawSource(Source):
-    """The items of a dataset that have these numbers. Its `sample_shape` is (), and `take` gives what was collated."""
+    """A subset of a raw dataset. Its `sample_shape` is (), and `take` returns the collated items."""
 
     def __init__(self, part: RawPart, classes: Sequence[str], class_names: Sequence[str]) -> None:
         super().__init__(part.labels, classes, ())
@@ -78,7 +78,7 @@ class RawSource(Source):
     def take(self, indices: Indices) -> Any:
         numbers = self._numbers[np.asarray(indices, np.int64)]
         if type(self._dataset) is TensorDataset and self._collate is None:
-            # The same batch, without a view of each row.
+            # Equivalent to collating, without creating a view of each row.
             return [tensor[torch.from_numpy(numbers)].contiguous() for tensor in self._dataset.tensors]
         return self.collate(self.items(indices))
 
@@ -97,7 +97,7 @@ class RawSource(Source):
             raise user_code.refusal("dataset", self._dataset.__getitem__, f"{why}; {fix}") from None
 
     def content(self) -> Content:
-        """All values, which may be random; so they are not in the digest of the dataset."""
+        """Yield all values. They may be random, so the dataset's digest does not include them."""
         for index in range(len(self)):
             for value in tree_leaves(self.take([index])):
                 is_tensor = isinstance(value, torch.Tensor)
@@ -109,7 +109,9 @@ class RawSource(Source):
 
 
 def is_wanted(given: Sequence[Any], column: str | None) -> bool:
-    """Whether the data stays raw: for `model`, or for a classifier with a loss and `collate_fn` or other targets."""
+    """Whether the data stays raw: for `model`, or for a custom classifier and loss with `collate_fn` or non-class
+    targets.
+    """
     if user_code.optional("model") is not None:
         return True
     if None in (user_code.optional("classifier"), user_code.optional("loss")):
@@ -118,26 +120,26 @@ def is_wanted(given: Sequence[Any], column: str | None) -> bool:
 
 
 def has_other_targets(given: Sequence[Any], column: str | None) -> bool:
-    """Whether the first item has more than a sample, and no class label."""
+    """Whether the first item has a target that is not a class label."""
     try:
         (item,) = first_items(given, 1)
         key = None if column == NONE else raw_labels.key_of(item, column)
     except UsageError:
         return False
     if column is None and isinstance(item, Mapping):
-        # Beside an integer `label`, the loss may need a number under `y`.
+        # Even if there is an integer `label`, the loss may need a regression target under `y`.
         key = next(iter(raw_labels.usual_keys(item)), None)
     return isinstance(item, tuple | list | Mapping) and len(item) > 1 and raw_labels.label_at(item, key) is None
 
 
 def first_items(given: Sequence[Any], count: int) -> list[Any]:
-    """The first items of what the user's `dataset` has given; at least one. Raises UsageError."""
+    """Return the first items, at least one, of the result of the user's `dataset`. Raises UsageError."""
     first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
     return list(user_code.call("dataset", items_of, first, list(range(max(min(count, len(first)), 1)))))
 
 
 def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
-    """The dataset of one dataset, of which a tenth is held out, or of a training and a test part. Raises UsageError.
+    """Build the `DataSet` from a training and a test dataset, or from one with a tenth held out. Raises UsageError.
 
     Args:
         valid: the validation part; None without one.
@@ -154,7 +156,7 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     key = raw_labels.key_of(item, data.label_column)
     found = _with_labels_at(key, datasets, data, valid)
     if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
-        # Earlier releases took the first usual name, even before `label`.
+        # Earlier releases used the first conventional name, even if `label` came later.
         stored, first = history.first_release(data), raw_labels.usual_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
         if stored is not None and is_label and stored[0] != found.record(data.name).digest:
@@ -170,7 +172,7 @@ def _is_dealt(data: Data) -> bool:
 
 
 def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -> DataSet:
-    """As `of_datasets`, where the items have their class label under this key; None if they have none."""
+    """Like `of_datasets`, for items whose class label is under `key`; None if they have no label."""
     split = str(data.split.__struct_config__.tag)
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     given = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
@@ -189,7 +191,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
             if table := renumbering(listed_classes(part.dataset, data), names):
                 parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
         if split not in WITHOUT_LABELS and _is_dealt(data):
-            # The labels only deal out the samples, so the validation part needs none.
+            # The labels are used only to split the samples between workers, so the validation part needs none.
             why = f"data.split.kind: {split} needs class labels"
             classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
             parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]
@@ -226,7 +228,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
 
 
 def datasets_of(given: Any) -> list[Any]:
-    """One dataset; or two, for training and for testing. Raises UsageError."""
+    """Return one dataset, or a training and a test dataset. Raises UsageError."""
     if isinstance(given, Mapping) and all(_PART.search(str(key)) for key in given):
         given = by_parts(given)
     if isinstance(given, Mapping) and "train" in given:
@@ -242,7 +244,7 @@ def datasets_of(given: Any) -> list[Any]:
 
 
 def _are_columns(first: Any, second: Any) -> bool:
-    """Whether two things are inputs and targets, and not a training and a test part."""
+    """Whether a pair is (inputs, targets), as opposed to (train, test)."""
     if _is_array(first) and _is_array(second):
         return bool(len(first) == len(second) or first.shape[1:] != second.shape[1:])
     if not all(_is_array(one) or isinstance(one, list) and one for one in (first, second)):

@@ -1,4 +1,4 @@
-"""Digests of the items of a raw dataset, by which copies are found. It takes one pass, so only a small one has them."""
+"""Digests of a raw dataset's items, for finding duplicates. This takes a full pass, so large datasets skip it."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from PIL import Image
 from degan import user_code
 from degan.data import history
 
-# The other workers wait for the pass.
+# Limited because the other workers wait for the pass.
 MOST_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
 
 
 def contents_of(items: Iterable[Any], count: int) -> list[str] | None:
-    """A digest of each item; None if they are too many or too large, or hold objects whose values are unknown."""
+    """Return each item's digest; None if the items are too many or too large, or hold unsupported objects."""
     if count > MOST_ITEMS:
         return None
     contents: list[str] = []
@@ -35,7 +35,7 @@ def contents_of(items: Iterable[Any], count: int) -> list[str] | None:
 
 
 def _values(value: Any) -> Iterator[bytes]:
-    """Raises TypeError, RuntimeError: they cannot be read."""
+    """Yield the bytes of a nested value. Raises TypeError or RuntimeError if it is unsupported."""
     if isinstance(value, torch.Tensor):
         yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
     elif isinstance(value, Image.Image) or isinstance(value, np.ndarray | np.generic) and value.dtype != object:

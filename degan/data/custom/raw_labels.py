@@ -1,7 +1,7 @@
-"""The class labels in the items of a raw dataset: where they are, and items with other ones.
+"""Finds and replaces the class labels in the items of a raw dataset.
 
 A label is the second value of a tuple, or the value under the key that `data.label_column` names. Without that setting
-it is under `label`; or else under the first usual name, which is a guess.
+it is under `label` or, as a guess, under the first conventional name.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import torch
 
 from degan.data.custom.given import LABEL, LABELS, named_key
 
-# A larger number is a quantity or a token, and no class.
+# A larger number is a quantity or a token ID, not a class.
 MOST_CLASSES = 100_000
 
 
 def usual_keys(item: Any) -> list[Any]:
-    """The keys of an item that have a usual name of a label, in its order."""
+    """Return an item's keys that are conventional names for a label, in the item's order."""
     return [key for key in item if str(key).casefold() in LABELS] if isinstance(item, Mapping) else []
 
 
@@ -40,7 +40,7 @@ def key_of(item: Any, column: str | None) -> Any:
 
 
 def label_at(item: Any, key: Any) -> int | str | None:
-    """The value under a key, if that is an integer or a text."""
+    """Return the value under a key if it is a class index or a string; else None."""
     value = None
     if isinstance(item, Mapping):
         value = item.get(key)
@@ -52,7 +52,7 @@ def label_at(item: Any, key: Any) -> int | str | None:
 
 
 def with_label(item: Any, key: Any, label: int) -> Any:
-    """A copy of an item with another label, in the type and shape of its own if that is a number."""
+    """Return a copy of an item with a new label, keeping the dtype and shape of a numeric one."""
     value: Any = label
     if isinstance(item[key], torch.Tensor):
         value = torch.full_like(item[key], label)
@@ -66,7 +66,7 @@ def with_label(item: Any, key: Any, label: int) -> Any:
 
 
 class Relabelled:
-    """A dataset whose labels are replaced by a table; one that the table lacks stays."""
+    """A dataset whose labels are mapped through a table. Labels that are not in the table are unchanged."""
 
     def __init__(self, dataset: Any, key: Any, table: Mapping[Any, int]) -> None:
         self._dataset, self._key, self._table = dataset, key, table

@@ -1,4 +1,4 @@
-"""The parts of a raw dataset: their items with the labels of the declared classes, and their division."""
+"""The parts of a raw dataset: mapping their labels to the declared classes, and the train/test split."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ UNCOMPARED = (
 
 
 class RawPart(NamedTuple):
-    """The items of a dataset that have these numbers, and their labels for the split."""
+    """A subset of a dataset, with the labels used to split it between workers."""
 
     dataset: Any
     numbers: np.ndarray
@@ -37,14 +37,14 @@ class RawPart(NamedTuple):
 
 
 def items_of(dataset: Any, numbers: list[int]) -> list[Any]:
-    """The items with these numbers, in one call where the dataset offers that."""
+    """Return the items at these indices, in one call if the dataset has `__getitems__`."""
     if callable(getattr(dataset, "__getitems__", None)):
         return list(dataset.__getitems__(numbers))
     return [dataset[number] for number in numbers]
 
 
 def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
-    """The names of a dataset's classes; none where its `classes` has no order, because the loss need not read it."""
+    """Return a dataset's class names, or () if its `classes` is unusable, since the loss may not need it."""
     with contextlib.suppress(UsageError, TypeError):
         return names_of(dataset, data.label_column)
     return ()
@@ -53,7 +53,7 @@ def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
 def as_declared(
     parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
 ) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
-    """The parts with the labels of the declared classes, these classes, and warnings. Raises UsageError."""
+    """Map the parts' labels to the declared classes. Returns the parts, classes and warnings; raises UsageError."""
     found = [labels_of(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
     listed = [listed_classes(part.dataset, data) for part in parts]
     by_part = []
@@ -80,10 +80,10 @@ def as_declared(
 def divided(
     parts: list[RawPart], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
 ) -> tuple[list[RawPart], History | None, list[str]]:
-    """The training and the test part as `degan.data.custom.division` has them, their record, and warnings.
+    """Apply `degan.data.custom.division`, and return the training and test parts, their history, and warnings.
 
     Args:
-        digest: of the parts as they are given; a resumed run with the same one takes its recorded parts.
+        digest: the digest of the given parts. A resumed run with the same digest reuses its recorded split.
     """
     before = history.of_run(data)
     if before is None and history.first_release(data) is not None:
@@ -138,7 +138,7 @@ def divided(
 
 
 def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
-    """The class labels of a part's items. Raises UsageError: one has none, which `why` and `instead` explain."""
+    """Return the class labels of a part's items. A missing one raises UsageError, with `why` and `instead`."""
     labels = []
     for number in part.numbers.tolist():
         label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)

@@ -1,11 +1,11 @@
-"""One sample of a person's own dataset: a picture, an array or a tensor as it came, and as the networks see it.
+"""Converts one sample of a custom dataset (a PIL image, an array or a tensor) into the networks' input.
 
 | given | becomes |
 | --- | --- |
-| a picture of Pillow, of any mode | what the reader of folders makes of its file (`degan.data.pixels`) |
+| a PIL image of any mode | the same as its file in an image folder (`degan.data.pixels`) |
 | an array height x width, or height x width x 1, 3 or 4, of bytes or booleans | the same |
 | such an array of wider integers, or of floats with its channels last | -1 to 1, by the rule of `degan.data.pixels` |
-| any other array or tensor | of bytes -1 to 1, else the same values |
+| any other array or tensor | -1 to 1 for bytes; otherwise unchanged |
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from PIL import Image, ImageOps
 from degan.data.base import to_floats
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, pixels_of, upright
 
-# Kinds of values beside those of pictures: 8 bits that are no picture of Pillow, and floats that stay as they are.
+# Two more kinds of values: 8-bit data that is not a PIL image, and floats that are not rescaled.
 BYTES, FREE = "bytes", "free"
 EIGHT_BITS = (GREY, COLOUR, BYTES)
-# The weights of red, green and blue in grey, as Pillow has them.
+# Pillow's weights of red, green and blue for conversion to greyscale.
 _LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 
 
 class Sample(NamedTuple):
-    """A sample as it was given.
+    """A sample before scaling.
 
     Attributes:
-        kind: of its values.
-        values: an upright picture; or an array, (values,) or (channels, height, width), and with `is_last`
-            (height, width, channels).
+        kind: the kind of its values.
+        values: an upright PIL image, or an array: (values,), (channels, height, width), or with `is_last` (height,
+            width, channels).
         is_last: whether the channels come last.
     """
 
@@ -43,7 +43,7 @@ class Sample(NamedTuple):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """(values,) or (channels, height, width); transparency is no channel."""
+        """(values,) or (channels, height, width). Alpha does not count as a channel."""
         if isinstance(self.values, Image.Image):
             return 3 if self.kind == COLOUR else 1, self.values.height, self.values.width
         if self.is_last:
@@ -59,7 +59,10 @@ class Sample(NamedTuple):
         return np.asarray(self.values)
 
     def fitted(self, size: int | None, channels: int | None) -> Sample:
-        """An image as its middle square of a size, and grey if `channels` is 1. Raises ValueError: it is no image."""
+        """Centre-crop and resize an image, and convert it to grey if `channels` is 1.
+
+        Raises ValueError for a non-image.
+        """
         if size is None and channels is None:
             return self
         if len(self.shape) != 3 or (channels and self.shape[0] not in (1, 3)):
@@ -80,11 +83,11 @@ class Sample(NamedTuple):
         return Sample(self.kind, planes.round().astype(np.uint8) if self.kind == BYTES else planes)
 
     def tensor(self, shape: tuple[int, ...], scales: dict[str, Scale]) -> torch.Tensor:
-        """The sample as float32 of a shape that differs from its own one at most in 3 channels for a grey one.
+        """Return the sample as float32 of `shape`. A greyscale image is expanded to 3 channels if necessary.
 
         Args:
-            shape: of all samples of the data set.
-            scales: for the kinds of wide values that the data set has.
+            shape: the common shape of the dataset's samples.
+            scales: the scale for each kind of value with more than 8 bits.
         """
         if isinstance(self.values, Image.Image):
             return to_floats(np.array(pixels_of(self.values, shape[0], scales)))
@@ -96,12 +99,12 @@ class Sample(NamedTuple):
             values = values.transpose(2, 0, 1)
         if values.shape != shape:
             values = np.broadcast_to(values, shape)
-        # A copy, because torch warns of arrays that cannot be written to.
+        # Copy, because torch warns about read-only arrays.
         return to_floats(np.array(values)) if self.kind == BYTES else torch.from_numpy(np.array(values, np.float32))
 
 
 def common(one: tuple[int, ...], other: tuple[int, ...]) -> tuple[int, ...] | None:
-    """The shape for samples of both shapes, with 3 channels where one alone has colours; None if they do not fit."""
+    """Return the common shape of two samples, with 3 channels if only one is colour; None if they are incompatible."""
     if one == other:
         return one
     fits = len(one) == len(other) == 3 and one[1:] == other[1:] and {one[0], other[0]} == {1, 3}
@@ -109,12 +112,12 @@ def common(one: tuple[int, ...], other: tuple[int, ...]) -> tuple[int, ...] | No
 
 
 def read(given: Any) -> Sample:
-    """A sample of a dataset.
+    """Parse a sample of a dataset.
 
     Raises:
-        TypeError: it is no picture, array or tensor of numbers.
-        ValueError: its shape is not that of a sample, or can be read in two ways.
-        OSError: Pillow cannot read the picture.
+        TypeError: it is not an image, or a numeric array or tensor.
+        ValueError: its shape is invalid or ambiguous.
+        OSError: Pillow cannot read the image.
     """
     if isinstance(given, Image.Image):
         return Sample(kind_of(given.mode), upright(given))
@@ -144,7 +147,7 @@ def read(given: Any) -> Sample:
 
 
 def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
-    """Whether the channels come last. Raises ValueError: that is not allowed, or can be read in two ways."""
+    """Whether the channels come last. Raises ValueError if that is ambiguous, or if a tensor has them last."""
     first, middle, last = shape
     if last > 4 or min(first, middle) == 1 or (is_tensor and first <= 4):
         return False
@@ -158,5 +161,5 @@ def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
 
 
 def in_words(shape: tuple[int, ...]) -> str:
-    """(3, 32, 32) as "3 x 32 x 32"."""
+    """Format (3, 32, 32) as "3 x 32 x 32"."""
     return " x ".join(map(str, shape))

@@ -1,4 +1,4 @@
-"""The dataset of the user's code, and its sources."""
+"""Builds the `DataSet` and its sources from the user's `dataset` function."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 
-# Images that fill a smaller part of their range are probably masks or labels, or have another range.
+# Images that span less of their range than this are probably masks or labels, or have a different range.
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
-# What the user's function has given for each root, and the readings of that; they last as long as the function.
+# Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
 _GIVEN: weakref.WeakKeyDictionary[user_code.Maker, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
 _READINGS: weakref.WeakKeyDictionary[user_code.Maker, dict[str, DataSet]]
 _GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
 def own_data(data: Data) -> DataSet:
-    """The dataset of `--code` or of `degan.train`. Raises UsageError: there is none, or it cannot be used."""
-    # The workers of a run that are threads of one process share one reading.
+    """Build the dataset of `--code` or `degan.train`. Raises UsageError if it is missing or unusable."""
+    # Workers of one run that are threads of one process share a dataset.
     run = re.sub(r"/w[0-9]+$", "", data.history) if isinstance(data, RunData) else ""
     ancestor = data.ancestor if isinstance(data, RunData) else ""
     declared = data.classes, data.channels, data.size, data.window, data.label_map
@@ -77,7 +77,7 @@ def _made(make: user_code.Maker, data: Data) -> DataSet:
 def _parts(
     given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
 ) -> tuple[list[Any], Any]:
-    """One dataset, or those for training and testing; and the one for validation, or None. Raises UsageError."""
+    """Return one dataset or (train, test), and the validation dataset or None. Raises UsageError."""
     if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
         given = [{"train": [], **given[0]}]
     datasets = [dataset for one in given for dataset in unpack(one)]
@@ -121,9 +121,9 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
 
 
 def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
-    """The data as samples and classes, if its one-hot or float labels are meant so; else None.
+    """Build the dataset with its one-hot or float labels as classes, if that is what they mean; else None.
 
-    They are for a run that has read them so, and where the classifier's loss can use them in no other way.
+    They are classes if a stored run read them that way, or if the classifier's loss accepts them only in that form.
     """
     if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
         return None
@@ -143,7 +143,7 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
 
 
 def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
-    """Look at one dataset, of which a seeded tenth is held out, or at a training and a test part.
+    """Scan a training and a test dataset, or a single one from which a seeded tenth is held out.
 
     Args:
         valid: the validation part; None without one.
@@ -156,7 +156,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     form = data.size, data.channels, data.label_column
     of_train, of_test = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
     check_column(datasets[0], data.label_column)
-    # Random augmentation is then the same at every worker, and so are the copies.
+    # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.same_numbers():
         train = _look(of_train, ranges)
         test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
@@ -171,7 +171,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
     names = max((names_of(one, data.label_column) for one in datasets), key=len)
     before = history.of_run(data)
-    # A run without a history cannot resume with other labels.
+    # A run without a history must keep its original labels to resume.
     is_unrecorded = before is None and history.first_release(data) is not None
     classes, labels = agree(names, [part.labels if is_unrecorded else _by(names, part) for part in (train, test)])
     own_classes, mapped = classes, None
@@ -206,7 +206,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             for number in range(len(of_valid)):
                 sources["valid"].take([number])
         except UsageError as error:
-            # No weight depends on this part, so it stops no run.
+            # The weights do not depend on this part, so a problem with it is only a warning.
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
     if patients is not None:
@@ -240,7 +240,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             *([UNUSED_WINDOW] if data.window and not scales else []),
             *_doubts_of_parts(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
-        # The samples may be changed at random, so they do not count.
+        # Samples may be randomly augmented, so the digest covers only the labels.
         content=lambda: labels,
         history=now,
         changes=changes,
@@ -250,7 +250,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
 
 def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.ndarray]:
-    """A validation part and its labels among the classes of the other parts. Raises UsageError: it does not fit."""
+    """Scan a validation part, and map its labels to the other parts' classes. Raises UsageError on a mismatch."""
     looked = _look(items, Ranges())
     own = names_of(items.dataset, items.label_column)
     if not set(own) <= set(classes):
@@ -259,7 +259,7 @@ def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.n
 
 
 def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut) -> tuple[_Looked, np.ndarray]:
-    """The samples of a part that are of a class, and their labels."""
+    """Return the samples of a part that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
             left_out.add(mapped.reasons[name], f"sample {number}")
@@ -268,7 +268,7 @@ def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut
 
 
 def _by(names: Sequence[str], part: _Looked) -> list[Label]:
-    """The labels of a part among the classes of all parts; its dataset may list fewer. Raises DataError."""
+    """Renumber a part's labels by the classes of all parts, since its dataset may list fewer. Raises DataError."""
     moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
     return [
         Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
@@ -278,7 +278,7 @@ def _by(names: Sequence[str], part: _Looked) -> list[Label]:
 def _divided(
     train: _Looked, test: _Looked, labels: list[np.ndarray], is_single: bool, patients: np.ndarray | None, data: Data
 ) -> tuple[tuple[_Looked, np.ndarray], tuple[_Looked, np.ndarray], division.Division]:
-    """The two parts with their labels, as `degan.data.custom.division` has them."""
+    """Apply `degan.data.custom.division`, and return both parts with their labels."""
     contents, given = [*train.contents, *test.contents], [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
         divided = division.of_given_parts(given, contents, data)
@@ -299,7 +299,7 @@ def _divided(
 
 @dataclass(frozen=True)
 class _Items:
-    """One part: a dataset, the numbers of the items that belong to the part, and their declared form."""
+    """One part: a dataset, the indices of the part's items, and their declared size and channels."""
 
     dataset: Any
     numbers: np.ndarray
@@ -308,7 +308,7 @@ class _Items:
     label_column: str | None = None
 
     def read(self, number: int) -> tuple[Sample, Any]:
-        """A sample, and its label as it was given. Raises UsageError: the sample cannot be used."""
+        """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
             given, label = parted(item, self.label_column)
@@ -322,12 +322,12 @@ class _Items:
 
 @dataclass(frozen=True)
 class _Looked:
-    """A part after one look at each item.
+    """A part after each of its items has been scanned.
 
     Attributes:
-        shape: for its samples.
-        labels, contents: of each item, its label as given and a digest of its values.
-        digest: of the values of all.
+        shape: the common shape of its samples.
+        labels, contents: each item's label, and the digest of its values.
+        digest: the digest of all values.
     """
 
     items: _Items
@@ -337,7 +337,7 @@ class _Looked:
     digest: bytes
 
     def at(self, places: list[int]) -> _Looked:
-        """Some of its items."""
+        """Return the subset at these positions."""
         if places == list(range(len(self.labels))):
             return self
         items = dataclasses.replace(self.items, numbers=self.items.numbers[places])
@@ -347,7 +347,7 @@ class _Looked:
 
 
 class OwnSource(Source):
-    """One part of a custom dataset; `scales` are for the kinds of wide values that the dataset has."""
+    """One part of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
 
     def __init__(
         self,
@@ -383,7 +383,7 @@ class OwnSource(Source):
         return [self._digest, repr(sorted(self._scales.items())).encode() if self._scales else b""]
 
     def _read(self, index: int) -> Sample:
-        """One sample. Raises DataError: it is no longer of the shape and of the kinds that were there at the start."""
+        """Read one sample. Raises DataError if its shape or kind of values was not seen in the startup scan."""
         number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
         if _shape(number, sample, self.sample_shape) != self.sample_shape:
@@ -393,14 +393,14 @@ class OwnSource(Source):
         return sample
 
 
-# --- the look at the start ------------------------------------------------------------------------
+# --- the startup scan -----------------------------------------------------------------------------
 
 
 def _look(items: _Items, ranges: Ranges) -> _Looked:
-    """Look at each item of a part, and widen `ranges` by its values.
+    """Scan each item of a part, and widen `ranges` to include its values.
 
     Raises:
-        UsageError: a sample cannot be used, or has another shape than the first one, or another type of label.
+        UsageError: a sample is unusable, or differs from the first one in shape or in the type of its label.
     """
     if not len(items.numbers):
         raise DataError("your dataset has no samples")
@@ -428,7 +428,7 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
 
 
 def _shape(number: int, sample: Sample, before: tuple[int, ...]) -> tuple[int, ...]:
-    """The shape for this sample and those before it. Raises DataError: they do not fit together."""
+    """Return the common shape of this sample and the previous ones. Raises DataError if there is none."""
     shape = common(sample.shape, before)
     if shape is None:
         raise _refusal(number, f"is {in_words(sample.shape)}, and the first one is {in_words(before)}")
@@ -439,11 +439,11 @@ def _refusal(number: int, why: str) -> DataError:
     return DataError(f"your dataset's sample {number} {why}")
 
 
-# --- what the user is told ------------------------------------------------------------------------
+# --- descriptions and warnings --------------------------------------------------------------------
 
 
 def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
-    """The rule of the values of each kind."""
+    """Describe how each kind of value is scaled."""
     if not ranges.keys().isdisjoint(EIGHT_BITS):
         yield RULE_OF_8_BITS
     for kind, scale in scales.items():
@@ -470,7 +470,7 @@ def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Ite
 
 
 def _doubts_of_parts(train: _Looked, test: _Looked, labels: np.ndarray, classes: Sequence[str]) -> Iterator[str]:
-    """Warnings about the test part, and about the labels of both parts; `classes` is empty where they are declared."""
+    """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
         yield f"the test samples have no labels; all are taken for {classes[0]}"
     if train.digest == test.digest:

@@ -1,7 +1,7 @@
 """The validation part of a custom dataset: `{"train": ..., "valid": ..., "test": ...}`, or `dataset("valid")`.
 
-A function of the part may know only "train" and "test", and answer any other name with one of these two. So its answer
-counts only where it differs from both.
+A `dataset(part)` function may know only "train" and "test", and return one of them for any other name. Its result
+therefore counts as a validation part only if it differs from both.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _COMPARED = 8
 def find(
     given: Sequence[Any], datasets: Sequence[Any], ask: Callable[[str], Any], datasets_of: Callable[[Any], list[Any]]
 ) -> Any:
-    """The validation dataset; None where the data has none.
+    """Return the validation dataset, or None.
 
     Args:
-        given: what the user's `dataset` has given: once, or once for each part.
+        given: the results of the user's `dataset`: a single one, or one per part.
         datasets: the training and the test dataset in it.
         ask: calls the user's `dataset` with the name of a part.
-        datasets_of: the datasets in something that was given.
+        datasets_of: extracts the datasets from such a result.
 
     Raises:
         UsageError: a part that the data names cannot be used.
@@ -50,7 +50,7 @@ def find(
 
 
 def _is_new(valid: Any, train: Any, test: Any) -> bool:
-    # The training data may come with other augmentation, so its length decides, unless both parts have that length.
+    # The training data may be augmented differently, so compare by length, unless the test part has that length too.
     if len(valid) == len(train) != len(test):
         return False
     return not any(len(valid) == len(other) and _values(valid) == _values(other) for other in (train, test))
@@ -65,7 +65,7 @@ def _values(dataset: Any) -> list[bytes]:
 
 
 def _bytes(leaf: Any) -> bytes:
-    """Empty for an object whose values cannot be read, which then shows no difference."""
+    """Return a value's bytes; empty for an unsupported object, which then compares as equal."""
     try:
         array = array_of(leaf)
     except (TypeError, ValueError, RuntimeError):

@@ -1,19 +1,19 @@
-"""A folder of pictures, one sub-folder a class, as a data set: any size, any mode, decoded when asked for.
+"""An image folder with one sub-folder per class, as a dataset. Images may have any size and mode, and load lazily.
 
-| file | does |
+| module | job |
 | --- | --- |
-| `tree` | lists the files below the root, and counts what is no picture |
-| `masks`, `patterns` | take out the segmentation masks; match `data.masks` and `data.exclude` |
+| `tree` | lists the files below the root, and counts those that are not images |
+| `masks`, `patterns` | remove the segmentation masks; match `data.masks` and `data.exclude` |
 | `layout` | finds the parts and the classes among the folders |
-| `label_lists`, `tables` | read the labels, the patients and the split that lie beside the pictures |
-| `patients` | says whose each image is |
-| `released_rules` | guesses what no setting says; frozen |
-| `parts` | maps the labels onto the classes, and gives each sample its part |
-| `check` | looks at every picture before the first step, and keeps the facts in the cache |
+| `label_lists`, `tables` | read the labels, patients and split from files next to the images |
+| `patients` | determines each image's patient |
+| `released_rules` | guesses what the settings do not say; frozen |
+| `parts` | maps the labels to the classes, and assigns each sample to a part |
+| `check` | scans every image before the first step, and caches its metadata |
 | `dicom`, `nifti` | read these formats; Pillow reads the others |
-| `layout_warnings` | warns of data that is probably not as the user wants it |
-| `first_release` | reads label lists as the stored runs of the first release need it |
-| `source` | is the data set's function, and decodes the pictures of a batch |
+| `layout_warnings` | warns of probable mistakes in the data |
+| `first_release` | reads label lists as the first release did, for its stored runs |
+| `source` | builds the dataset, and decodes the images of a batch |
 
-Names are sorted and hashed in their normal form (`degan.data.names`), so two copies of the data are the same data.
+Names are sorted and hashed in normalised form (`degan.data.names`), so two copies of the data have the same digest.
 """

@@ -1,12 +1,11 @@
-"""A look at every picture before the first step: size and header of all, the whole content where that is needed.
+"""Scans every image before the first step: the size and header of all, and the full content where necessary.
 
-A file is opened once. Samples of its bytes give the digest of its content, and its reader reads the header. The file is
-decoded where it is of the test part, where its values have no fixed range, and where its end is
-not that of its format, as in a file that was cut off.
+Each file is opened once, to hash samples of its bytes and to read its header. It is also decoded if it is in the test
+part, if its values have no fixed range, or if it lacks its format's end marker and so may be truncated.
 
-The facts are kept in `$DEGAN_CACHE` (else `~/.cache/degan`) under path, size, inode and times of change, so the next
-start opens new and changed files only. One process looks while the others on its machine wait, and then read the cache.
-Each way of reading a folder (`degan.data.folder.reading`) has a cache of its own.
+The metadata is cached in `$DEGAN_CACHE` (default `~/.cache/degan`), keyed by path, size, inode and timestamps, so the
+next start opens only new and changed files. One process scans while the others on its machine wait, and then read the
+cache. Each version of the reading rules (`degan.data.folder.reading`) has its own cache.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 6  # of the facts below; raise the number when they change
+VERSION = 6  # of the cached metadata below; increment it when that changes
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -50,12 +49,12 @@ _THREADS_OF_MEDICAL = 2
 _LOCK_TIMEOUT_S = 1800.0
 _ENDS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATIONS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
-# A file may change twice within one tick of the file system's clock, so a fresh one is looked at again, as git does.
+# A file can change twice within one tick of the file system's clock, so a recent one is not cached, as in git.
 _FRESH_NS = 2_000_000_000
 
 
 class Values(msgspec.Struct, frozen=True, array_like=True):
-    """The lowest and the highest value of a decoded picture, and whether each of its bands has one value."""
+    """The lowest and highest value of a decoded image, and whether each of its bands is constant."""
 
     low: float
     high: float
@@ -63,20 +62,20 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Facts(msgspec.Struct, frozen=True, array_like=True):
-    """The known facts of one picture file.
+    """The metadata of one image file.
 
     Attributes:
-        marks: of the file that was looked at.
-        digest: of samples of its bytes (`sampled`), 16 hexadecimal digits.
-        kind: of its values (`degan.data.pixels.kind_of`).
-        size: (width, height) as stored; of DICOM and NIfTI as shown.
-        is_animation: has more than one picture.
-        values: None where the picture was not decoded.
-        frames: how many frames or slices it has; 0 for a DICOM file that is no image.
-        blank: the slices that have one value everywhere.
-        identifiers, window, has_text: of a DICOM file, as in `degan.data.folder.dicom.Header`.
-        image_type, planes, is_revised: the same, of a NIfTI file too.
-        pixels: a digest that copies share even where their headers differ; "" for a blank or a large ordinary image.
+        marks: the file's `File.marks` when it was scanned.
+        digest: 16 hex digits over samples of its bytes (`sampled`).
+        kind: the kind of its values (`degan.data.pixels.kind_of`).
+        size: (width, height) as stored; for DICOM and NIfTI, as displayed.
+        is_animation: whether it holds more than one image.
+        values: None if the image was not decoded.
+        frames: its number of frames or slices; 0 for a DICOM file that is not an image.
+        blank: the indices of the constant slices.
+        identifiers, window, has_text: for a DICOM file, as in `degan.data.folder.dicom.Header`.
+        image_type, planes, is_revised: likewise, and also for a NIfTI file.
+        pixels: a digest that duplicates share even if their headers differ; "" for a blank or a large ordinary image.
     """
 
     marks: tuple[int, ...]
@@ -101,15 +100,15 @@ class _Request(NamedTuple):
     must_decode: bool
 
 
-# By the normal path.
+# By normalised path.
 _Known = dict[bytes, Facts]
 
 
 class Checker:
-    """Looks at the pictures of one folder, and remembers what it has seen.
+    """Scans the images of one folder, and caches the results.
 
     Args:
-        files: all pictures of the folder; the cache keeps their facts.
+        files: all images of the folder; the cache keeps their metadata.
     """
 
     def __init__(self, root: Path, files: Sequence[File], reading: Reading) -> None:
@@ -118,15 +117,15 @@ class Checker:
         self._known = _read(self._cache)
 
     def check(self, files: Sequence[File], test: Sequence[File] = ()) -> dict[File, Facts]:
-        """The facts of some pictures, in their order; those in `test` are decoded.
+        """Return the metadata of these images, in order. Those in `test` are fully decoded.
 
         Raises:
-            DataError: pictures cannot be read; names the first and says how many.
+            DataError: images cannot be read; the message names the first, and their number.
         """
         tested, known = {file.key for file in test}, self._known
         if new := _new(files, tested, known):
             with _alone(self._cache):
-                # Another process may have looked meanwhile.
+                # Another process may have scanned them in the meantime.
                 cached = _read(self._cache)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
                 errors = _look_at_all(self._root, _new(new, tested, known), tested, known, self._reading)
@@ -141,11 +140,11 @@ class Checker:
 
 
 def sampled(stream: BinaryIO) -> tuple[str, bytes]:
-    """A digest of samples of a stream, 16 hexadecimal digits, and the stream's first and last 32 KiB.
+    """Return a 16-digit hex digest of samples of a stream, and the stream's first and last 32 KiB.
 
     The samples are the size, the first and last 32 KiB, and 16 blocks of 4 KiB spread evenly between them. A stream of
-    up to 128 KiB counts whole. In a larger one a change that lies between the blocks alone is not seen. Reading all of
-    a folder of large photographs at every start would take longer than the evaluation.
+    up to 128 KiB is hashed completely. In a larger one, a change that lies entirely between the blocks is missed.
+    Reading a whole folder of large photographs at every start would take longer than the evaluation.
     """
     size = stream.seek(0, os.SEEK_END)
     stream.seek(0)
@@ -166,12 +165,12 @@ def sampled(stream: BinaryIO) -> tuple[str, bytes]:
 
 
 def facts_of(path: Path, file: File, reading: Reading) -> Facts:
-    """The facts of one file, without the cache. Raises Exception: of any kind, as the readers do."""
+    """Return the metadata of one file, bypassing the cache. The decoders may raise any exception."""
     return _look_at(path, file, _Request(reading, must_decode=False))
 
 
 def unreadable(path: Path, error: Exception) -> DataError:
-    """The error for a picture that the system, or its reader, cannot read."""
+    """Build the error for an image that cannot be opened or decoded."""
     if isinstance(error, DataError):
         return error
     if isinstance(error, OSError) and error.errno is not None:
@@ -183,11 +182,11 @@ def unreadable(path: Path, error: Exception) -> DataError:
     )
 
 
-# --- looking ------------------------------------------------------------------------------------
+# --- scanning -----------------------------------------------------------------------------------
 
 
 def _new(files: Sequence[File], tested: set[bytes], known: _Known) -> list[File]:
-    """The files that have to be opened; those in `tested` have to be decoded."""
+    """Return the files that the cache does not cover. Those in `tested` must have been decoded."""
 
     def is_known(file: File, facts: Facts | None) -> bool:
         return facts is not None and facts.marks == file.marks and (file.key not in tested or facts.values is not None)
@@ -198,7 +197,7 @@ def _new(files: Sequence[File], tested: set[bytes], known: _Known) -> list[File]
 def _look_at_all(
     root: Path, files: list[File], tested: set[bytes], known: _Known, reading: Reading
 ) -> list[tuple[File, Exception]]:
-    """Add the facts of the files to `known`; returns those that cannot be read with their errors, sorted."""
+    """Add the files' metadata to `known`, and return the unreadable files with their errors, sorted."""
     if files:
         log.info("checking %s images in %s", f"{len(files):,}", shown(root))
     errors = []
@@ -207,11 +206,11 @@ def _look_at_all(
         for file in some:
             try:
                 known[file.key] = _look_at(root / file.path, file, _Request(reading, file.key in tested))
-            except Exception as error:  # The decoders raise many kinds.
-                # A traceback would keep the pixels.
+            except Exception as error:  # The decoders raise many types.
+                # A traceback would keep the pixels in memory.
                 errors.append((file, error.with_traceback(None)))
 
-    # A volume takes much memory, and pydicom computes in Python, where threads only wait for each other.
+    # A volume takes much memory, and pydicom holds the GIL, so more threads would not help.
     threads = _THREADS if all(file.reader == PILLOW for file in files) else _THREADS_OF_MEDICAL
     with ThreadPoolExecutor(threads, thread_name_prefix="pictures") as pool:
         list(pool.map(look, [files[first::threads] for first in range(threads)]))
@@ -276,7 +275,7 @@ def _look_at_nifti(path: Path, file: File, digest: str, reading: Reading) -> Fac
 def _of_small_image(stream: BinaryIO) -> str:
     """The digest of an image's pixels; "" for a blank image, and for one that cannot be decoded."""
     stream.seek(0)
-    with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many kinds.
+    with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many types.
         values = np.asarray(image if kind_of(image.mode) in WIDE else image.convert("RGBA"))
         if (values != values[0, 0]).any():
             return sha256_of([repr(values.shape).encode(), values])[:16]
@@ -284,7 +283,7 @@ def _of_small_image(stream: BinaryIO) -> str:
 
 
 def _of_rest(stream: BinaryIO, start: int) -> str:
-    """The digest of the stored pixels, which end a DICOM file; "" for a blank image."""
+    """Return the digest of the stored pixels at the end of a DICOM file; "" for a blank image."""
     stream.seek(start)
     digest, is_blank = hashlib.sha256(), True
     while chunk := stream.read(2**22):
@@ -294,7 +293,7 @@ def _of_rest(stream: BinaryIO, start: int) -> str:
 
 
 def _decoded(image: Image.Image) -> Values:
-    """Decode a picture to its end. Raises ValueError: a value is not finite."""
+    """Decode a complete image. Raises ValueError for a non-finite value."""
     image.draft(None, (64, 64))
     image.load()
     if kind_of(image.mode) in WIDE:
@@ -304,7 +303,7 @@ def _decoded(image: Image.Image) -> Values:
         extrema = np.array([numbers.min(), numbers.max()])
     else:
         extrema = np.array((image.convert("RGBA") if image.mode in ("P", "PA") else image).getextrema())
-    lows, highs = extrema.reshape(-1, 2).T.tolist()  # of each band
+    lows, highs = extrema.reshape(-1, 2).T.tolist()  # per band
     return Values(float(min(lows)), float(max(highs)), is_constant=lows == highs)
 
 
@@ -320,7 +319,7 @@ def _refusal(root: Path, errors: list[tuple[File, Exception]], count: int) -> Da
 
 
 def why_unreadable(error: Exception) -> str:
-    """The error of a reader as a clause."""
+    """Format a decoder's error as a clause."""
     if isinstance(error, PIL.UnidentifiedImageError):
         return "Pillow does not know its content"
     return error.strerror if isinstance(error, OSError) and error.strerror else reason_of(error)
@@ -330,7 +329,7 @@ def why_unreadable(error: Exception) -> str:
 
 
 def _cache_file(root: Path, reading: Reading) -> Path | None:
-    """The file with the facts of a folder; None where there is no cache."""
+    """Return the path of a folder's cache file; None if there is no cache folder."""
     rules = f"{VERSION}:{PIL.__version__}:{reading.version}:{reading.plane}:"
     name = hashlib.sha256(rules.encode() + os.fsencode(root.resolve())).hexdigest()[:32]
     try:
@@ -341,7 +340,7 @@ def _cache_file(root: Path, reading: Reading) -> Path | None:
 
 
 def _alone(cache: Path | None) -> contextlib.ExitStack:
-    """A context that holds the lock of a cache file. Without the lock several processes look at the same pictures."""
+    """Lock a cache file. If locking fails, several processes merely scan the same images."""
     held = contextlib.ExitStack()
     try:
         if cache is not None:
@@ -360,7 +359,7 @@ def _read(cache: Path | None) -> _Known:
 
 
 def _write(cache: Path | None, files: Sequence[File], known: _Known) -> None:
-    """Keep the facts of the files that are there and did not change just now."""
+    """Cache the metadata of the files that exist and were not modified just now."""
     if cache is None:
         return
     newest = time.time_ns() - _FRESH_NS

@@ -1,6 +1,6 @@
 """DICOM images, read with pydicom. Each frame is a sample.
 
-Grey values are rescaled by the modality LUT. The first of these then says what is black and what is white:
+Grey values are rescaled by the modality LUT. The first of these that applies then defines black and white:
 
 1. `data.window`, unless the file has 8 bits,
 2. for CT the dataset's one range (`degan.data.folder.medical.ct_scale`),
@@ -8,8 +8,8 @@ Grey values are rescaled by the modality LUT. The first of these then says what 
 4. the range of the stored bits if they are fewer than 16,
 5. the rule of `degan.data.pixels` over the whole dataset.
 
-MONOCHROME1 is inverted afterwards, and a cross-section is turned (`geometry`). Of the fields that identify a patient
-only hashes of three identifiers are kept, for the hold-out.
+MONOCHROME1 is inverted afterwards, and a cross-section is reoriented (`geometry`). Of the fields that identify a
+patient, only hashes of three identifiers are kept, for the hold-out.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ SUFFIXES = (".dcm", ".dicom", ".dic", ".ima")
 IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
 
 _PIXELS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
-# These have pixels, but show no patient.
+# These modalities have pixels, but are not images of a patient.
 _DERIVED = ("SEG", "RTDOSE")
-# SOP classes, each with those below it: of segmentations and dose maps, and of secondary captures.
+# SOP class prefixes: of segmentations and dose maps, and of secondary captures.
 _DERIVED_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.", "1.2.840.10008.5.1.4.1.1.481.2.")
 _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
 # Values of ImageType. The standard defines LOCALIZER; the others are manufacturers' terms.
@@ -46,24 +46,24 @@ _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREE
 _OF_SECTIONS = ("CT", "MR", "PT")
 # Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
 _NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
-# Each gives the height of a pixel, then its width.
+# Each holds a pixel's height, then its width.
 _SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
 
 
 class Header(NamedTuple):
-    """What degan needs of a file's header.
+    """The header fields that degan uses.
 
     Attributes:
-        kind: of the values (`degan.data.pixels`).
-        size: (width, height), as the first frame is shown.
-        frames: how many; 0 for a file that is no image, such as a report or a segmentation.
+        kind: the kind of the values (`degan.data.pixels`).
+        size: (width, height) of the first frame, as displayed.
+        frames: the number of frames; 0 for a file that is not an image, such as a report or a segmentation.
         identifiers: a hash of each of `IDENTIFIERS`; "" where the file has none.
-        window: (lowest, highest) by which a CT image asks to be shown; else None.
+        window: the display window (lowest, highest) of a CT image; else None.
         is_complete: whether the length of the file proves that all pixels are there.
         has_text: whether the header says that text is burned into the pixels.
         image_type: as in `degan.data.folder.reading`.
-        planes: those of its frames, each once; empty where the file states no orientation.
-        is_revised: whether the first rules may give other pixels.
+        planes: the distinct planes of its frames; empty if the file states no orientation.
+        is_revised: whether version 1 of the reading rules may give different pixels.
         pixels_at: the offset of the pixels in the file; 0 where it is not known.
     """
 
@@ -81,12 +81,12 @@ class Header(NamedTuple):
 
 
 def begins_like(start: bytes) -> bool:
-    """Whether a file's first 132 bytes are those of DICOM, with the preamble or without."""
+    """Whether a file's first 132 bytes look like DICOM, with or without the preamble."""
     return start[128:132] == b"DICM" or (start[:2] == b"\x08\x00" and start[3:4] == b"\0" and start[2] <= 0x16)
 
 
 def header(stream: BinaryIO, reading: Reading) -> Header:
-    """Read the header of a file. Raises Exception: of any kind, as pydicom does."""
+    """Read the header of a file. pydicom may raise any exception."""
     dataset = _dataset(stream, defer_size=256)
     name = next((name for name in _PIXELS if name in dataset), None)
     of_file = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
@@ -114,7 +114,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
 
     scale = _own_scale(dataset, 0) if _is_ct(dataset) else None
     identifiers = tuple(identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
-    # Only an enhanced file describes its frames one by one.
+    # Only an enhanced file describes each frame separately.
     described = range(max(1, min(frames, len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))))
     views = [_view(dataset, number, reading) for number in described]
     is_remapped = bool(dataset.get("VOILUTSequence")) or (
@@ -136,17 +136,17 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
 
 
 def identifier(value: str) -> str:
-    """The hash that stands for a patient's ID or a UID; "" for none."""
+    """Hash a patient ID or a UID; "" if it is empty."""
     return hashed(normal(value.strip())) if value.strip() else ""
 
 
 def family_name(path: Path) -> str:
-    """The patient's family name in a readable file, to compare with the name of its folder; "" without one."""
+    """Return the patient's family name, or "", for comparison with the folder's name."""
     return str(_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
 
 
 def values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.ndarray]:
-    """The frames as they are measured: rescaled if the dataset decides on their range, else as `images` gives them."""
+    """Yield the frames for the range scan: rescaled if the dataset determines their range, else as `images` does."""
     dataset = _dataset(source)
     is_shared = _kind(dataset) in (INTEGERS, FLOATS)
     for number, frame in enumerate(_frames(dataset)):
@@ -156,10 +156,11 @@ def values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.n
 def images(
     path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
 ) -> Iterator[tuple[np.ndarray, float]]:
-    """These frames as uint8 (height, width) or (height, width, 3), each with its pixels' aspect. Raises as `header`.
+    """Yield these frames as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio.
 
     Args:
-        scales: for the kinds of wide values; one for `CT` or `OWN_RANGE` replaces the files' own.
+        scales: the scale for each kind of value with more than 8 bits. One for `CT` or `OWN_RANGE` overrides the files'
+            own.
     """
     dataset = _dataset(path)
     for number, frame in zip(numbers, _frames(dataset, numbers), strict=True):
@@ -170,7 +171,7 @@ def images(
 @functools.cache
 def _pydicom() -> Any:
     pydicom = library("pydicom", "DICOM files")
-    # Its warnings quote header fields, and are about departures from the standard that it can read.
+    # Its warnings quote header fields, and concern deviations from the standard that it can handle.
     logging.getLogger("pydicom").setLevel(logging.CRITICAL)
     return pydicom
 
@@ -199,9 +200,9 @@ def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarr
 
 
 def _needs_plugin(syntax: str) -> bool:
-    """Whether `dicom_jpeg` decodes such files. Raises DataError: nothing does.
+    """Whether `dicom_jpeg` must decode this transfer syntax. Raises DataError if no decoder is installed.
 
-    pylibjpeg comes first where it is installed: decoders round lossy JPEG differently, and stored runs have used it.
+    pylibjpeg takes precedence if installed, because decoders round lossy JPEG differently and stored runs used it.
     """
     if syntax not in dicom_jpeg.DECODER_DEPENDENCIES:
         return False
@@ -232,7 +233,7 @@ def _view(dataset: Any, number: int, reading: Reading) -> View:
     oriented = _item(dataset, number, "PlaneOrientationSequence")
     if "RECON TOMO" in _terms(dataset) and dataset.get("DetectorInformationSequence"):
         oriented = dataset.DetectorInformationSequence[0]
-    # Tomosynthesis is stored as mammograms are hung, and those state no directions.
+    # Tomosynthesis is stored in the hanging orientation of mammograms, which state no directions.
     directions = [] if dataset.get("Modality") == "MG" else _numbers(oriented, "ImageOrientationPatient")
     measures = _item(dataset, number, "PixelMeasuresSequence")
     return view_of(directions, next(filter(None, (_numbers(measures, keyword) for keyword in _SPACINGS)), []))
@@ -246,7 +247,7 @@ def _is_ct(dataset: Any) -> bool:
 
 
 def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:
-    """Whether a frame asks to be shown otherwise than linearly over `scale`."""
+    """Whether a frame's display window differs from a linear one over `scale`."""
     is_sigmoid = _item(dataset, number, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
     return is_sigmoid or _own_scale(dataset, number) != scale
 
@@ -283,9 +284,9 @@ def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale
 
 
 def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
-    """Whole numbers through the first VOI LUT (PS3.3 C.11.2.1.1), and the range of its entries.
+    """Apply the first VOI LUT (PS3.3 C.11.2.1.1) to integers, and return the result and the range of the entries.
 
-    pydicom counts the entries of an 8-bit table in 8 bits, so it repeats the first 256 of them.
+    pydicom indexes an 8-bit table with 8 bits, and so wraps around after 256 entries.
     """
     item = dataset.VOILUTSequence[0]
     count, first, bits = item.LUTDescriptor
@@ -299,7 +300,7 @@ def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.nd
         table = np.frombuffer(item.LUTData, "<u2" if dataset.file_meta.TransferSyntaxUID.is_little_endian else ">u2")
     else:
         table = np.array(item.LUTData, ndmin=1)
-    # Entries of 8 bits have a word each, or share one.
+    # 8-bit entries are stored either one or two per 16-bit word.
     if bits == 8 and len(table) == (count + 1) // 2 < count:
         table = table.astype("<u2").view(np.uint8)
     if len(table) < count:
@@ -324,7 +325,7 @@ def _rescale(dataset: Any, number: int) -> tuple[float, float]:
 
 
 def _own_scale(dataset: Any, number: int) -> Scale | None:
-    """The range of rescaled values that the header gives; None where only the values themselves can tell."""
+    """Return the range of the rescaled values according to the header; None if only the values can show it."""
     if window := _window(_item(dataset, number, "FrameVOILUTSequence")):
         return window
     bits = int(dataset.get("BitsStored") or dataset.BitsAllocated)
@@ -349,7 +350,7 @@ def _window(item: Any) -> Scale | None:
 
 
 def _item(dataset: Any, number: int, sequence: str) -> Any:
-    """Where a frame's attributes are: an enhanced multi-frame file has them in its functional groups."""
+    """Return the item that holds a frame's attributes; in an enhanced file, that is a functional group."""
     for name, index in (("PerFrameFunctionalGroupsSequence", number), ("SharedFunctionalGroupsSequence", 0)):
         groups = dataset.get(name) or ()
         if index < len(groups) and groups[index].get(sequence):

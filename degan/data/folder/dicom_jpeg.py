@@ -28,12 +28,12 @@ def is_available(uid: str) -> bool:
 
 
 def codecs() -> Any:
-    """The module imagecodecs. Raises DataError: it is not installed."""
+    """Import imagecodecs. Raises DataError if it is not installed."""
     return library("imagecodecs", "DICOM files in JPEG")
 
 
 def decode_frame(source: bytes, runner: Any) -> bytearray:
-    """The stored values of a frame; pydicom converts their colours. Raises ValueError: the frame is cut off."""
+    """Decode a frame's stored values; pydicom converts the colours. Raises ValueError if the frame is truncated."""
     has_end = _END in source[source.rfind(_SCAN) :]
     if runner.transfer_syntax in _JPEG_LS:
         # DICOM pads a frame to an even length.
@@ -50,5 +50,5 @@ def decode_frame(source: bytes, runner: Any) -> bytearray:
     is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)
     runner.set_option("planar_configuration", int(is_planar))
     runner.set_option("bits_allocated", 8 * values.itemsize)
-    # pydicom extends the sign of JPEG-LS in place.
+    # A bytearray, because pydicom sign-extends JPEG-LS in place.
     return bytearray(np.asarray(values, values.dtype.newbyteorder("<")).tobytes())

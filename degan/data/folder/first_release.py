@@ -1,6 +1,7 @@
 """Label lists as the first release read them, for its stored runs: their parts and digests must not change.
 
-Several folders with pictures were the classes, whatever a list said, and the first usual column held the labels.
+In that release, several folders with images were always the classes, whatever a list said, and the first column with a
+conventional title held the labels.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def keep_pillows(tree: Folder, left_out: LeftOut) -> None:
 
 
 class FirstLists(Lists):
-    """The lists below a folder; `left_out` counts what is not used."""
+    """The label lists below a folder. `left_out` counts what is not used."""
 
     def __init__(self, tree: Folder, left_out: LeftOut) -> None:
         super().__init__()
@@ -39,11 +40,11 @@ class FirstLists(Lists):
         self._read: dict[str, dict[str, str]] = {}
 
     def classes(self, folder: Folder) -> list[Folder]:
-        """The pictures below `folder` by their labels in the nearest list; [] where no list sorts them.
+        """Group the images below `folder` by their labels in the nearest list; [] if no list labels them.
 
         Raises:
-            DataError: a list is damaged, or not clear.
-            UsageError: a list cannot be read, or is no text.
+            DataError: a list is damaged or ambiguous.
+            UsageError: a list cannot be read as text.
         """
         filled = folder.filled
         if len(filled) > 1 and not all(PIECE.fullmatch(inner.name) for inner in filled):
@@ -58,12 +59,12 @@ class FirstLists(Lists):
         return self.classes(filled[0]) if len(filled) == 1 and not folder.files else []
 
     def leave_out_unused(self) -> None:
-        """Note the lists that sort no pictures."""
+        """Count the lists that label no images as skipped."""
         for folder in self._tree.walk():
             self._left_out.add(_UNUSED, *(path for path in _lists_in(folder) if path not in self.used))
 
     def _labels(self, path: str, place: Folder) -> dict[str, str]:
-        """The labels in the list `path` by the paths of the pictures; {} for a file of another kind."""
+        """Return the labels in the list `path` by image path; {} if the file is not a label list."""
         if path in self._read:
             return self._read[path]
         where = f"data.root: {shown(place.root / path)}"
@@ -84,11 +85,11 @@ def _lists_in(folder: Folder) -> list[str]:
 
 
 def _read(path: Path, where: str) -> dict[str, str] | None:
-    """The labels by the names of the pictures; {} where the pictures have no labels; None for a file of another kind.
+    """Return the labels by image name; {} if the images have no labels; None if the file is not a label list.
 
     Raises:
-        DataError: the file is damaged, or gives a picture two labels.
-        UsageError: the file cannot be read, or is no text.
+        DataError: the file is damaged, or gives an image two labels.
+        UsageError: the file cannot be read as text.
     """
     content = text_files.read(path, where)
     is_json = path.suffix.lower() == ".json"
@@ -104,12 +105,12 @@ def _read(path: Path, where: str) -> dict[str, str] | None:
 
 
 def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[str, str], list[str]]:
-    """The labels by the paths of the pictures below `folder`, and the names without a picture.
+    """Return the labels by the paths of the images below `folder`, and the names that match no image.
 
-    A list may name a picture without its suffix, and without the folders above it where no other picture has this name.
+    A list may omit an image's suffix and, if the name is unique, its parent folders.
 
     Raises:
-        DataError: a name may be one of several pictures.
+        DataError: a name matches several images.
     """
     start = len(folder.path) + 1 if folder.path else 0
     by_name: dict[bytes, list[str]] = {}
@@ -134,8 +135,8 @@ def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[s
 
 
 def _of_table(rows: list[list[Any]]) -> list[tuple[str, Any]] | None:
-    """The pairs of a table; None without rows, or without a column of names and one of labels."""
-    rows = list(itertools.dropwhile(lambda row: len(row) == 1, rows))  # titles above
+    """Return a table's (name, label) pairs; None if it has no rows, or lacks either column."""
+    rows = list(itertools.dropwhile(lambda row: len(row) == 1, rows))  # title lines above the table
     if not rows:
         return None
     titles = [re.sub("[^a-z]", "", str(title).lower()) for title in rows[0]]

@@ -1,4 +1,4 @@
-"""Shows a slice as radiologists see it, however it is stored.
+"""Orients a slice in the radiological convention, however it is stored.
 
 | plane | right of the image | top of the image |
 | --- | --- | --- |
@@ -7,8 +7,8 @@
 | sagittal | posterior | superior |
 
 Directions are in DICOM's patient coordinates: x to the patient's left, y to posterior, z to superior. They move with
-the patient, so prone and feet-first scans need no rule of their own. An oblique slice is mirrored and turned by quarter
-turns to the nearest of these views; it is not resampled.
+the patient, so prone and feet-first scans need no special rule. An oblique slice is flipped and rotated by multiples of
+90 degrees to the nearest of these views, without resampling.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from typing import NamedTuple
 
 import numpy as np
 
-# By the axis that is normal to them.
+# Indexed by the axis that is normal to them.
 PLANES = SAGITTAL, CORONAL, AXIAL = "sagittal", "coronal", "axial"
-# The directions to the right and downwards.
+# The directions of the image's right and bottom.
 _SHOWN = {
     SAGITTAL: ((0, 1, 0), (0, 0, -1)),
     CORONAL: ((1, 0, 0), (0, 0, -1)),
     AXIAL: ((1, 0, 0), (0, 1, 0)),
 }
-# Headers round their spacings.
+# The tolerance for square pixels, because headers round their spacings.
 _SQUARE = 1e-3
 
 
 class View(NamedTuple):
-    """How a stored slice is shown.
+    """The transform from a stored slice to its display orientation.
 
     Attributes:
         plane: "" where the file gives no directions.
         is_transposed: whether rows and columns are exchanged.
-        steps: of the rows and of the columns after that; -1 mirrors.
-        aspect: height by width of a pixel after that.
+        steps: the step of the rows and of the columns after transposing; -1 flips.
+        aspect: a pixel's height divided by its width, after transposing.
     """
 
     plane: str = ""
@@ -51,12 +51,12 @@ class View(NamedTuple):
         return self == View(self.plane)
 
     def apply(self, values: np.ndarray, rows_axis: int = 0) -> np.ndarray:
-        """Turn and mirror the axis of the rows and the one after it."""
+        """Transpose and flip the axes `rows_axis` and `rows_axis + 1`."""
         values = values.swapaxes(rows_axis, rows_axis + 1) if self.is_transposed else values
         return np.flip(values, tuple(rows_axis + axis for axis, step in enumerate(self.steps) if step < 0))
 
     def size(self, width: int, height: int) -> tuple[int, int]:
-        """(width, height) of a stored slice as it is shown, in square pixels of the finer spacing."""
+        """Return the displayed (width, height) of a stored slice, in square pixels of the finer spacing."""
         width, height = (height, width) if self.is_transposed else (width, height)
         return round(width / min(self.aspect, 1)), round(height * max(self.aspect, 1))
 

@@ -1,14 +1,13 @@
-"""Lists beside the images, which give each its label, its patient and its part. With labels, folders are no classes.
+"""Label lists: files that give each image its label, patient and part. Their labels take precedence over folders.
 
 | file | content |
 | --- | --- |
 | `labels` or `metadata` as `.csv`, `.tsv`, `.xlsx` or `.jsonl`, or `data.label_file` | a table; see `tables` |
 | `dataset.json` of StyleGAN's dataset_tool | `{"labels": [["00000/img00000000.png", 6], ...]}`, or `{"labels": null}` |
 
-A list lies beside its images, or in a folder above. A row names an image, or a folder and so all images in it.
-
-Settings name the columns. Without them the titles `label`, `split` and `patient_id` do, and else `released_rules`
-guesses, with a warning. What a list leaves unclear is not used, with a warning, unless a setting asks for it.
+A list is next to its images, or in a parent folder. A row names an image, or a folder and thus all images in it.
+Settings name the columns. By default the titles `label`, `split` and `patient_id` are used; failing that,
+`released_rules` guesses, with a warning. Ambiguous information is ignored with a warning, unless a setting requires it.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ from degan.utils.paths import expand
 
 MISSING = "label without an image"
 UNUSED = "list without labels"
-# The class of pictures without labels.
+# The class of unlabelled images.
 ALL = "all"
 # The name that StyleGAN's dataset_tool gives to a folder.
 PIECE = re.compile("[0-9]{5}")
 STYLEGAN = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
 _NOT_USED = "a list is not used, although it may name patients or parts (data.exclude hides it)"
-# The uses of a column, each with its setting and with the plain titles that need none.
+# For each role of a column: its setting, and the normalised titles that are recognised without it.
 _KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
 _STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
 _MEANINGS = {"labels": "the labels", "patients": "the patient", "split": "the parts"}
@@ -57,7 +56,7 @@ class Column(NamedTuple):
 
 
 class Unclear(NamedTuple):
-    """A list that gives no labels: the reason, the folder that it is about, and the title that is most like `label`."""
+    """A list that yields no labels: the error, the folder that it covers, and the title closest to `label`."""
 
     error: UsageError
     place: Folder
@@ -65,15 +64,15 @@ class Unclear(NamedTuple):
 
 
 class Lists:
-    """What lists say of the images below a folder; this base class knows no list.
+    """What the label lists say about the images below a folder. This base class reads no list.
 
     Attributes:
-        used: for each list that is used, by its path, what it is used for: "labels", "patients" or "split".
+        used: by the path of each used list, its roles: "labels", "patients" or "split".
         labels, patients, parts: by the path of each image that has one. A part is "train", "test" or "valid".
-        guessed_patients: columns whose titles are like a patient's; see `degan.data.folder.patients`.
-        others: the columns without a use in which a value repeats.
+        guessed_patients: the columns whose titles suggest a patient ID; see `degan.data.folder.patients`.
+        others: the unused columns in which a value repeats.
         unclear: the lists whose labels are not used.
-        errors: of all lists that are passed over.
+        errors: the errors of all skipped lists.
     """
 
     def __init__(self) -> None:
@@ -87,22 +86,22 @@ class Lists:
         self.errors: list[UsageError] = []
 
     def classes(self, folder: Folder) -> list[Folder]:
-        """The images below `folder` as one folder for each label; [] where no list sorts them."""
+        """Group the images below `folder` into one folder per label; [] if no list labels them."""
         classes = by_label(folder, self.labels)
         return [] if released_rules.repeats_folders(classes, folder) else classes
 
     def leave_out_unused(self) -> None:
-        """Count the lists that sort no images, once all classes are known."""
+        """Count the lists that label no images, once all classes are known."""
 
 
 class LabelLists(Lists):
-    """The lists below a folder.
+    """Reads the label lists below a folder.
 
     Args:
-        left_out: labels without an image, and lists without use, are added.
+        left_out: receives the labels without an image, and the unused lists.
 
     Raises:
-        UsageError: a list does not give what a setting asks of it.
+        UsageError: a list lacks what a setting requires.
     """
 
     def __init__(self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> None:
@@ -199,13 +198,13 @@ class LabelLists(Lists):
         self._take(table, path, index, file, {use: column for use, column in columns.items() if column is not None})
 
     def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
-        """Warn of a list beside folders that nothing says to hold labels. Raises `error` for another one."""
+        """Warn of an unreadable list if class folders exist and nothing suggests that it has labels; else raise."""
         if has_labels or len(place.filled) < 2 or self._named or self._data.file_column:
             raise error
         self._guesses.warn(f"{_NOT_USED}: {error}")
 
     def _pass_over(self, unclear: Unclear) -> None:
-        """Go on without a list, or without its labels."""
+        """Continue without a list, or without its labels."""
         self.errors.append(unclear.error)
         if self._wants_labels:
             self.unclear.append(unclear)
@@ -229,7 +228,7 @@ class LabelLists(Lists):
         return next(iter(columns), None)
 
     def _label_column(self, table: Table, place: Folder, taken: Sequence[int | None], has_labels: bool) -> int | None:
-        """The column of the labels where no setting names it."""
+        """Guess the label column if no setting names it."""
         columns = released_rules.label_columns(table, taken, has_labels)
         if len(columns) == 1:
             return columns[0]
@@ -264,12 +263,12 @@ class LabelLists(Lists):
         return _named_column(table, "part_column", name) if name != NONE and _titled(table, name) else None
 
     def _take(self, table: Table, path: str, index: Index, file: int, columns: dict[str, int]) -> None:
-        """Note what the columns say of the images that the column `file` names."""
+        """Record the columns' values for the images that the column `file` names."""
         rows = [row for row in table.rows if row[file]]
         found = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
         for row, paths in found if table.undecoded else ():
             label = row[columns["labels"]] if "labels" in columns else ""
-            # The code page is a guess, which a file's name or a declared class has to confirm.
+            # The code page is a guess, which a matching file name or declared class must confirm.
             if table.undecoded and not (
                 (label.isascii() or label in self._declared) and (paths or row[file].isascii())
             ):
@@ -310,7 +309,7 @@ class LabelLists(Lists):
 
     def _do_without(self, use: str, error: DataError, place: Folder) -> None:
         if use == "labels":
-            # Of two lists that disagree, neither is right.
+            # If two lists disagree, trust neither.
             for file in place.pictures():
                 self.labels.pop(file.path, None)
             self._pass_over(Unclear(error, place))
@@ -321,15 +320,15 @@ class LabelLists(Lists):
 
 
 def named_use(use: str, column: Column) -> str:
-    """An entry of `Lists.used`."""
+    """Format an entry of `Lists.used`."""
     return f"{use} (column {shown(column.title)})"
 
 
 class Index:
-    """The images below a folder by the names that a list may give them.
+    """Looks up the images below a folder by the names that a list may use.
 
-    A name may lack its suffix, its first folders and its leading zeros, and have other capitals, as long as it fits
-    only one image.
+    A name may omit its suffix, parent folders and leading zeros, and may differ in case, as long as it matches only one
+    image.
     """
 
     def __init__(self, place: Folder) -> None:
@@ -349,15 +348,15 @@ class Index:
                     self._files[key].append(file.path)
 
     def count(self, names: list[str]) -> int:
-        """How many different names are those of images or folders."""
+        """Count the distinct names that match an image or a folder."""
         different = set(self._relative(names)) - {""}
         return sum(bool(self._images(name) or _loose(name) in self._folders) for name in different)
 
     def find(self, names: list[str], where: str) -> list[list[str]]:
-        """For each name the path of its image, or those of the images in its folder; [] where there is neither.
+        """Return, for each name, the path of its image or the paths of its folder's images; [] if nothing matches.
 
         Raises:
-            DataError: a name may be one of several images, or folders.
+            DataError: a name matches several images or folders.
         """
         found = []
         for name in self._relative(names):
@@ -376,7 +375,7 @@ class Index:
         return self._files.get(_loose(name)) or self._files.get(_loose(stem_of(name)), [])
 
     def _relative(self, names: list[str]) -> list[str]:
-        """The names with `/`, and without the folders above, if they were written on another machine."""
+        """Normalise the names to `/`, and strip parent folders that come from another machine."""
         names = [name.replace("\\", "/").removeprefix("./").rstrip("/") for name in names]
         are_foreign = any("/" in name for name in names) and not any(map(self._images, names))
         return [
@@ -388,7 +387,7 @@ class Index:
 
 
 def by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
-    """The pictures below a folder that have a label, as one folder a label."""
+    """Group the labelled images below a folder into one folder per label."""
     files: dict[str, list[File]] = {}
     for file in folder.pictures() if labels else ():
         if file.path in labels:
@@ -397,7 +396,7 @@ def by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
 
 
 def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
-    """The pairs of a `dataset.json`; [] where its labels are no classes; None for a file of another kind.
+    """Parse the pairs of a `dataset.json`; [] if its labels are not classes; None if it is not a label list.
 
     Raises:
         DataError: the file is damaged.
@@ -408,18 +407,18 @@ def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
             return None
         labels = content["labels"] or []
         pairs = [(name, label) for name, label in (labels.items() if isinstance(labels, dict) else labels)]
-    except (ValueError, TypeError) as error:  # msgspec's errors are of the first kind
+    except (ValueError, TypeError) as error:  # msgspec's errors are ValueErrors
         raise DataError(f"{where} is not a label list ({shown(str(error))}); correct it, or move it away") from None
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
 
 
 def _titled(table: Table, name: str) -> list[int]:
-    """The column of this very title, or else the filled ones that differ from it only in case and signs."""
+    """Return the column with exactly this title, or else the non-empty ones that match up to case and punctuation."""
     return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
 
 
 def _named_column(table: Table, key: str, name: str) -> int:
-    """The column that `data.<key>` names. Raises UsageError: there is none, or more than one."""
+    """Return the column that `data.<key>` names. Raises UsageError unless exactly one matches."""
     columns = _titled(table, name)
     if len(columns) != 1:
         problem = "several columns" if columns else "no column"
@@ -435,8 +434,8 @@ def _values(
     """The value of each image in a column.
 
     Args:
-        rows: each with the paths of its images.
-        known: what other lists say.
+        rows: each row with the paths of its images.
+        known: the values from other lists.
 
     Raises:
         DataError: an image has two values.
@@ -455,7 +454,7 @@ def _values(
 
 
 def _parts(table: Table, column: int) -> dict[str, str]:
-    """The part of each value of the split column that names one. Raises DataError: it is not clear what to train on."""
+    """Map the values of the split column to parts. Raises DataError if the training part is unclear."""
     values = sorted(table.values(column))
     answers = FLAGS.get(tables.plain(table.titles[column]))
     if answers and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
@@ -467,21 +466,21 @@ def _parts(table: Table, column: int) -> dict[str, str]:
 
 
 def _value(use: str, cell: str) -> str:
-    """A cell as a label or a patient."""
+    """Normalise a cell as a label or a patient ID."""
     return _loose(cell).decode(errors="replace") if use == "patients" and cell else shown(cell)
 
 
 def _endings(path: str) -> list[str]:
-    """A path, and the same without its first folders."""
+    """Return a path, and all its suffixes without leading folders."""
     names = path.split("/")
     return ["/".join(names[depth:]) for depth in range(len(names))]
 
 
 def _loose(name: str) -> bytes:
-    """A name without what a spreadsheet or Windows may change: capitals, and the zeros before a number."""
+    """Normalise what a spreadsheet or Windows may change in a name: case and leading zeros."""
     return normal((name.lstrip("0") or "0") if name.isdecimal() else name.casefold())
 
 
 def _order(label: str) -> tuple[int, bytes]:
-    """Numbers in their order, before words."""
+    """The sort key for labels: numbers in numeric order, then words."""
     return (int(label), b"") if re.fullmatch("[0-9]{1,9}", label) else (10**9, normal(label))

@@ -1,14 +1,13 @@
-"""The folders of the training part and of the test part, and the unused ones; or one line about the doubt that remains.
+"""Finds the folders of the training, test and validation parts, or explains in one line why they are ambiguous.
 
-    root/train/<class>/...  root/test/<class>/...     the parts by the usual names, in any case (see `role`)
-    root/images/train/...   root/images/test/...      the same, one folder further down
-    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part, where there is no other
+    root/train/<class>/...  root/test/<class>/...     parts with conventional names, in any case (see `role`)
+    root/images/train/...   root/images/test/...      the same, one level deeper
+    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part if there is no other
     root/<class>/...                                  no parts: a tenth of every class is held out (`parts`)
 
-A label list takes the place of class folders (`label_lists`). Images without either are one class.
-
-A folder that could be either a part or a class stops the run, because a wrong guess trains on the test part.
-`data.part_folders` names the parts instead, and then no name of a folder means anything.
+A label list replaces class folders (`label_lists`). Images with neither form one class. A folder that could be either a
+part or a class stops the run, because a wrong guess would train on the test part. If `data.part_folders` names the
+parts, folder names are not interpreted.
 """
 
 from __future__ import annotations
@@ -35,20 +34,20 @@ EMPTY = "folder without images"
 OTHERS = "folder without images, but with other files"
 EXPECTED = "images, or one sub-folder of images a class, in data.root itself or in data.root/train (and data.root/test)"
 
-# The names of the parts' folders that need no setting.
+# The names of part folders that are recognised without a warning.
 _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The class folders of the two parts; of a list, one folder for each label.
+    """The class folders of each part. With a label list, there is one virtual folder per label.
 
     Attributes:
         classes: those of the training part.
         tested: those of the test part; None where no folder is set apart for testing.
-        origin: where the parts come from, for the user.
-        lists: what label lists say of the images.
-        rules: by which the folder is read.
+        origin: a description of where the parts come from.
+        lists: what the label lists say about the images.
+        rules: the version of the rules by which the folder is read.
         validated: those of a validation part beside the test part.
     """
 
@@ -71,7 +70,7 @@ class Layout:
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
-        """By the path of each image, the name of the first folder below its class at which the images part ways."""
+        """By image path: the name of its folder at the first level below its class at which the paths diverge."""
         names: dict[str, str] = {}
         groups = [folder.pictures() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
@@ -84,7 +83,7 @@ class Layout:
         return names
 
     def folder_of(self, file: File) -> str:
-        """The name of the folder that holds an image within its class; "" where it lies in the class folder itself."""
+        """Return the name of an image's sub-folder within its class; "" if it is directly in the class folder."""
         return self._subfolders.get(file.path, "")
 
 
@@ -92,10 +91,10 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     """Find the parts and the classes in a folder.
 
     Args:
-        left_out: masks, images that are in no part, and folders without images, are added.
+        left_out: receives the masks, the images outside all parts, and the folders without images.
 
     Raises:
-        UsageError: no images, or more than one reading.
+        UsageError: there are no images, or the layout is ambiguous.
     """
     lists, is_first_release = _lists(tree, left_out, data, rules, guesses), rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
@@ -138,14 +137,14 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
             guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
     lists.leave_out_unused()
 
-    # A site without images of a class has its empty folder, so that all sites infer the same classes.
+    # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
         classes = [inner for inner in home.folders if inner.has_pictures or not (inner.has_others or inner.folders)]
     return Layout(classes, tested, origin, lists, rules, validated)
 
 
 def as_one_class(layout: Layout) -> Layout:
-    """A layout without a test folder, in which the folders are no classes."""
+    """Merge all folders of a layout that has no test folder into one class."""
     first = layout.classes[0]
     files = [file for folder in layout.classes for file in folder.pictures()]
     everything = Folder(first.root, os.path.dirname(first.path), ALL, files)
@@ -156,7 +155,7 @@ def as_one_class(layout: Layout) -> Layout:
 
 
 def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
-    """Remove from the tree what is no sample, and read the label lists."""
+    """Remove the files that are not samples from the tree, and read the label lists."""
     if rules > Rules.FIRST_LISTS:
         masks.remove(tree, left_out, data, rules, guesses)
         return LabelLists(tree, left_out, data, guesses)
@@ -165,13 +164,13 @@ def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
 
 
 def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
-    """Where a list is unclear, take the class folders, or the labels that the first release read in it.
+    """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
 
     Args:
         parts: the training part first.
 
     Raises:
-        UsageError: the list's own, where there is neither.
+        UsageError: the list's own error, if neither fallback exists.
     """
     first, labelled = FirstLists(tree, LeftOut()), set(lists.labels)
     for error, place, title in lists.unclear:
@@ -193,7 +192,7 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
             else:
                 guesses.note(guess, "label_column", title)
         elif parts[0].filled:
-            # Labels that other lists give to some of the folders would hide the rest.
+            # Labels that other lists give to only some folders would hide the remaining folders.
             lists.labels.clear()
             guesses.note(f"the list is unclear ({problem}), so the folders are the classes", "label_column", FOLDER)
         else:
@@ -218,7 +217,7 @@ def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folde
 
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
-    """The folder that holds the parts, or else the classes; and the parts by their roles, the training part first."""
+    """Return the folder that holds the parts (or the classes), and the parts by role, with training first."""
     place = _place_of_parts(tree, left_out)
     if not roles(place.folders):
         return place, {}
@@ -243,7 +242,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
 
 
 def _parts_below(folder: Folder) -> Iterator[Folder]:
-    """The folders below, at any depth, that have pictures and the name of a part."""
+    """Yield the folders at any depth that have images and are named like a part."""
     named = roles(folder.folders)
     for inner in folder.filled:
         if inner.path in named:
@@ -252,9 +251,9 @@ def _parts_below(folder: Folder) -> Iterator[Folder]:
 
 
 def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
-    """The training part among the sub-folders, and the parts that could measure by their roles, "test" first.
+    """Return the training folder, and the evaluation folders by role, with "test" first.
 
-    Nothing is trained on external data, so any of its parts can stand for the training part.
+    External data is never trained on, so any of its parts can stand in for the training part.
     """
     named = roles(place.folders)
     parts = {}
@@ -285,7 +284,7 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
 
 
 def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
-    """The role of the test part: that of the first one whose images are in classes."""
+    """Return the role of the test part: the first one whose images are sorted into classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
         sorted_roles = [its_role for its_role, part in tests.items() if part.has_pictures]
@@ -302,7 +301,7 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
 
 
 def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
-    """The class folders of a validation part; none where its images are not in classes, which stops no run."""
+    """Return the class folders of the validation part; [] if its images are not in classes, which is not an error."""
     try:
         found = classes_of("valid")
     except DataError:
@@ -318,7 +317,7 @@ def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
 
 
 def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
-    """The folder of the classes: seg_train/seg_train/<class> has one more level."""
+    """Descend to the folder that holds the classes, as in seg_train/seg_train/<class>."""
     while named := roles(part.folders):
         if len(part.folders) > 1 or its_role not in named.values():
             raise DataError(
@@ -335,13 +334,13 @@ def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
 
 
 def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
-    """The pictures of each label in a list, or the sub-folders with pictures, or all pictures as one class.
+    """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:
-        by_names: whether the parts are known by their names, so that no class may have such a name.
+        by_names: whether parts are recognised by their names, so that no class may have such a name.
 
     Raises:
-        DataError: there are none, or a folder has lost all of its pictures.
+        DataError: there are no images, or all images of a folder are broken links.
     """
     if listed := lists.classes(folder):
         known = {file.path for each in listed for file in each.files}
@@ -383,7 +382,7 @@ def _leave_out_loose(folder: Folder, left_out: LeftOut) -> None:
 
 
 def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) -> None:
-    """Refuse a class of the test part that is not trained on."""
+    """Refuse a test class that the training part lacks."""
     known = {normal(folder.name) for folder in classes}
     for folder in tested:
         if normal(folder.name) not in known:
@@ -394,7 +393,7 @@ def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) 
 
 
 def _refuse_doubtful(folder: Folder) -> None:
-    """Refuse siblings of which one's name has a word for training and another's a word for testing."""
+    """Refuse sibling folders whose names contain a word for training and a word for testing."""
     for each in folder.walk():
         train, test = (
             [inner for inner in each.filled if word.search(BETWEEN_WORDS.sub(" ", inner.name).casefold())]
@@ -408,7 +407,7 @@ def _refuse_doubtful(folder: Folder) -> None:
 
 
 def _refuse_broken(folder: Folder) -> None:
-    """Refuse a link to nothing in the place of a folder: nobody knows what would be there."""
+    """Refuse a broken link that may stand for a folder, because its content is unknown."""
     for link in folder.broken:
         if not names_a_file(link):
             raise DataError(

@@ -1,4 +1,4 @@
-"""Warnings about a folder that can be read, and is probably not as a person wants it; one sentence each."""
+"""One-sentence warnings about a folder that is readable, but probably not what the user intends."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from degan.data.names import few, shown
 from degan.data.pixels import WIDE, Scale, scale_of
 from degan.settings.schema.data import Data
 
-# Pictures whose values fill less than this part of the range of 8 bits are probably masks or labels.
+# 8-bit images whose values span less than this are probably masks or labels.
 _LEAST_SPAN = 16
 _FEW_FOLDERS = 4
-# The name that StyleGAN's dataset_tool gives to a picture.
+# The name that StyleGAN's dataset_tool gives to an image.
 _OF_PIECE = re.compile(r"img[0-9]{8}\.")
-# The reasons to leave something out by which a class or a picture may be lost.
+# The reasons for skipping that may lose a class or an image.
 _LOSSES = {
     OTHERS: "folders in the place of a class have no images, but other files",
     UNLISTED: "images have no label in the list of labels, and are left out",
@@ -78,10 +78,10 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
 
 
 def of_patients(layout: Layout, parts: Parts, data: Data) -> Iterator[str]:
-    """A warning about folders that are no classes, and may be patients."""
+    """Warn of sub-folders that may be patients, and that span the training and test parts."""
     if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
-        # A few folders within classes are more often kinds of images.
+        # A small number of sub-folders more often means image types than patients.
         least = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
         if len(trained) > least and (trained & tested) - {""} and not all(map(PIECE.fullmatch, trained)):
             yield (
@@ -126,11 +126,11 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
 
 
 def _names_inside(folder: Folder) -> list[str]:
-    """The names of the sub-folders with pictures, as shown; none where pictures lie beside them."""
+    """Return the printable names of the sub-folders with images; [] if the folder also has images directly."""
     return [] if folder.files else [shown(inner.name) for inner in folder.filled]
 
 
 def _is_smaller(kind: str, low: float, high: float, scale: Scale) -> bool:
-    """Whether a picture alone has a smaller usual range, in which it would look quite different."""
+    """Whether an image on its own would get a smaller standard range, in which it would look very different."""
     alone = scale_of(kind, low, high)
     return alone != scale and alone.is_usual and 0 < _LEAST_SPAN * (high - low) <= scale.high - scale.low

@@ -1,6 +1,6 @@
-"""Segmentation masks, which are no samples: those that `data.masks` names, or else those of `released_rules`.
+"""Removes segmentation masks from the samples: those that `data.masks` names, or that `released_rules` guesses.
 
-For a new run the pixels have the last word on a guess, in every format: files that look like ordinary images stay.
+For a new run, a guess is checked against the pixels, in every format: files that look like ordinary images stay.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.settings.schema.data import Data
 
-# A mask has no more values than these.
+# A mask has at most this many distinct values.
 _MOST_VALUES = 32
-# They cover at least this share of its pixels, even after JPEG or a smooth resize.
+# Those values cover at least this fraction of its pixels, even after JPEG compression or smooth resizing.
 _LEAST_SHARE = 0.85
-# Volumes are slow to read, so this many that agree stand for all with such a name.
+# Volumes are slow to read, so if this many agree, the result applies to all with similar names.
 _ENOUGH_VOLUMES = 6
 
 
@@ -66,10 +66,10 @@ def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[F
 
 
 def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: File) -> bool | None:
-    """Whether an image has only a few values; None where it cannot be read, which `check` reports.
+    """Whether an image has only a few distinct values; None if it is unreadable, which `check` reports.
 
     Args:
-        seen: the answers for DICOM and NIfTI files by the kind of their names; None where these are never flat.
+        seen: earlier results for DICOM and NIfTI files, by name pattern; None to treat such files as never flat.
     """
     if file.reader != PILLOW and seen is None:
         return False
@@ -88,7 +88,7 @@ def _is_ordinary(root: Path, file: File) -> bool:
 
 
 def _counts(root: Path, file: File) -> np.ndarray | None:
-    """How many pixels have each value, or colour, of an image or volume; None where it cannot be read."""
+    """Count the pixels of each value or colour in an image or volume; None if it is unreadable."""
     path = root / file.path
     try:
         if file.reader == PILLOW:
@@ -98,7 +98,7 @@ def _counts(root: Path, file: File) -> np.ndarray | None:
             values = np.stack(list(dicom.values(path, Reading())))
         else:
             values = nifti.read(path, Reading()).slices
-    except Exception:  # The decoders raise many kinds.
+    except Exception:  # The decoders raise many types.
         return None
     if values.ndim == 4:
         values = values.astype(np.int64) @ 256 ** np.arange(values.shape[3])

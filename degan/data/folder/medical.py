@@ -1,4 +1,4 @@
-"""What DICOM and NIfTI files need as a dataset: which of them are samples, and one range for all CT."""
+"""Dataset-level rules for DICOM and NIfTI: which files are samples, and one common range for all CT."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from degan.data.pixels import CT, HOUNSFIELD, WIDE, Scale, pixels_of
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
 
-# The reasons to leave out a type. A dataset without acquired images consists of the first type that it has.
+# The reason for skipping each image type. A dataset without acquired images uses the first of these types that it has.
 REASONS = {
     CAPTURE: "secondary capture",
     LOCALISER: "localiser",
@@ -34,10 +34,10 @@ OTHER_PLANE = "image of another plane than data.plane"
 def select(
     labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
 ) -> Labelled:
-    """The files without those that their headers mark as no samples. A class of such files alone is no class.
+    """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
 
     Args:
-        facts: of all DICOM and NIfTI files.
+        facts: the metadata of all DICOM and NIfTI files.
 
     Raises:
         DataError: no image is in `data.plane`.
@@ -70,10 +70,10 @@ def select(
 def select_valid(
     labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
 ) -> Labelled:
-    """The same for the validation part, after `select`. It has no say in the choice of the other parts' samples.
+    """Like `select`, for the validation part. Call it afterwards, so that it cannot affect the other parts.
 
     Args:
-        facts: of all parts.
+        facts: the metadata of all parts.
     """
     if reading.is_first:
         return labelled
@@ -82,9 +82,10 @@ def select_valid(
 
 
 def ct_scale(files: Mapping[File, Facts], data: Data, reading: Reading) -> dict[str, Scale]:
-    """The one scale of all CT in DICOM, unless `data.window` gives it.
+    """Return the common scale of all CT in DICOM, unless `data.window` sets it.
 
-    It is the files' window if they all have the same. A site cannot know that of the other sites.
+    This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
+    Hounsfield range.
     """
     windows = {facts.window for facts in files.values() if facts.window}
     if not windows or data.window or reading.is_first:
@@ -93,7 +94,7 @@ def ct_scale(files: Mapping[File, Facts], data: Data, reading: Reading) -> dict[
 
 
 def revision(files: Mapping[File, Facts], data: Data, reading: Reading) -> bytes:
-    """What the rules add to the data's digest: nothing where the samples are those of the first rules."""
+    """Return what the reading rules add to the data's digest; nothing if version 1 gives the same samples."""
     scale = ct_scale(files, data, reading).get(CT)
     is_rescaled = scale and any(facts.window and Scale(*facts.window) != scale for facts in files.values())
     is_revised = is_rescaled or any(facts.is_revised for facts in files.values())
@@ -132,14 +133,14 @@ def decode(
     scales: dict[str, Scale],
     reading: Reading,
 ) -> list[np.ndarray]:
-    """Frames of a file, each as uint8 `sample_shape`. Raises Exception: of any kind, as the readers do."""
+    """Decode frames of a file, each as uint8 `sample_shape`. The decoders may raise any exception."""
     channels, size, _ = sample_shape
     images = (dicom.images if reader == DICOM else nifti.images)(path, scales, frames, reading)
     return [pixels_of(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
 
 
 def _images(pictures: Sequence[Picture], facts: Mapping[File, Facts]) -> dict[File, Facts | None]:
-    """The files that have pixels; the facts of ordinary images, which may not be known yet, are None."""
+    """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
     known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in pictures}
     return {file: each for file, each in known.items() if each is None or each.frames}
 
@@ -157,7 +158,7 @@ def _without(pictures: Sequence[Picture], reasons: Mapping[File, str], left_out:
 
 
 def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
-    """The type of each file that is no sample."""
+    """Return the image type of each file that is not a sample."""
     types = {file: facts.image_type if facts else ACQUIRED for file, facts in images.items()}
     present = set(types.values())
     main = next((each for each in (SECTION, ACQUIRED, *REASONS) if each in present), ACQUIRED)
@@ -166,7 +167,7 @@ def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
     if main != ACQUIRED:
         return extras
 
-    # Converted radiographs and photos are secondary captures too. Such a one does not accompany an acquired image.
+    # Converted radiographs and photos are secondary captures too, but do not accompany an acquired image.
     acquired = {who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _whose(facts)}
     for file, facts in images.items():
         if facts and extras.get(file) == CAPTURE and acquired.isdisjoint(_whose(facts)):
@@ -175,14 +176,14 @@ def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
 
 
 def _whose(facts: Facts) -> list[str]:
-    """The patient and the study of a DICOM file; all files without both count as one patient's."""
+    """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
     return list(filter(None, facts.identifiers[:2])) or [""] * bool(facts.identifiers)
 
 
 def _of_types(
     samples: Mapping[File, Facts], extras: Mapping[File, str], facts: Mapping[File, Facts], data: Data
 ) -> Iterator[str]:
-    """The warnings where the choice by type may be wrong: a patient is lost, or such images are samples."""
+    """Warn if selecting by image type may be wrong: a patient loses all images, or auxiliary images are samples."""
     patients = {who for known in samples.values() for who in _whose(known)}
     is_mixed = any(known.image_type != CAPTURE for known in samples.values())
     for its_type, reason in REASONS.items():

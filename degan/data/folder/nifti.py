@@ -1,7 +1,7 @@
-"""NIfTI volumes, read with nibabel. Each slice is a sample, shown as its DICOM image is (`geometry`).
+"""NIfTI volumes, read with nibabel. Each slice is a sample, oriented like a DICOM image (`geometry`).
 
-A volume is cut in the plane `data.plane`. Without it, thick slices and thin slabs are taken as they were acquired, and
-other volumes are cut into axial slices. One slice stays one slice. Of a time series the first volume is used.
+A volume is sliced in the plane `data.plane`. By default, thick slices and thin slabs keep their acquisition plane, and
+other volumes are sliced axially. A single slice stays one slice. Only the first volume of a time series is used.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _SLAB = 4
 
 
 class Volume(NamedTuple):
-    """The slices of a file, from inferior, anterior or the patient's right on.
+    """The slices of a file, starting from inferior, anterior or the patient's right.
 
     Attributes:
         slices: (slices, height, width), or uint8 (slices, height, width, 3); scaled by the header's slope.
-        kind: of the values (`degan.data.pixels`).
+        kind: the kind of the values (`degan.data.pixels`).
         is_series: whether the file has more volumes than this one.
-        view: of `slices`, which are turned already: their plane, and the aspect of their pixels.
+        view: the plane and pixel aspect ratio of `slices`, which are already reoriented.
         image_type: as in `degan.data.folder.reading`.
-        is_revised: whether the first rules give other slices.
+        is_revised: whether version 1 of the reading rules gives different slices.
     """
 
     slices: np.ndarray
@@ -56,7 +56,7 @@ def subject(path: str) -> str:
 
 
 def read(path: Path, reading: Reading = DEFAULT) -> Volume:
-    """Read a file. Raises Exception: of any kind, as nibabel does."""
+    """Read a file. nibabel may raise any exception."""
     image = _nibabel().load(path, mmap=False)
     if not hasattr(image, "affine") or len(image.shape) < 2:
         raise ValueError("it holds no volume")
@@ -75,7 +75,7 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
 def images(
     path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
 ) -> Iterator[tuple[np.ndarray, float]]:
-    """These slices as uint8 (height, width) or (height, width, 3), each with its pixels' aspect. Raises as `read`."""
+    """Yield these slices as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio."""
     volume = read(path, reading)
     for number in numbers:
         one, scale = volume.slices[number], scales.get(volume.kind)
@@ -87,7 +87,7 @@ def _nibabel() -> Any:
 
 
 def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, View]:
-    """The stored values as (slices, height, width), and the view that remains."""
+    """Reorient the stored values to (slices, height, width), and return them with their plane and aspect ratio."""
     # (axis of the array, axis of the patient), in millimetres. NIfTI's x and y are opposite to DICOM's.
     steps = affine[:3, :3].T * (-1, -1, 1)
     lengths = np.linalg.norm(steps, axis=1)
@@ -111,7 +111,7 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
 
 
 def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
-    """The slices of the first rules: axial, but a single one as it is stored."""
+    """Slice by version 1 of the reading rules: axially, but a single slice as stored."""
     if values.shape[2] > 1 or values.shape[:2] == (1, 1):
         values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]
     return values.transpose(2, 1, 0)
@@ -124,7 +124,7 @@ def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
     if values.dtype.kind == "c":
         values = np.abs(values)
     if values.dtype.kind == "f":
-        # Tools write NaN outside of their mask.
+        # Some tools write NaN outside their mask.
         is_known = np.isfinite(values)
         values = np.where(is_known, values, values[is_known].min() if is_known.any() else 0)
     is_whole = values.dtype.kind in "ui" or bool((values == values.round()).all())

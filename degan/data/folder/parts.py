@@ -1,8 +1,8 @@
-"""The parts of a folder, image by image.
+"""Assigns each image of a folder to a part.
 
-The first of these decides on an image's part: a split column, the folders of the parts, the run's history, the
-hold-out. The hold-out keeps the images of a patient together, those of a volume, and copies of one image. What the
-initial weights have trained on is never tested (`degan.data.overlap`).
+The first of these that applies decides: a split column, the part folders, the run's history, the hold-out. The hold-out
+keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights were
+trained on are never tested (`degan.data.overlap`).
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
-# The metrics of a GAN compare with two test images at least.
+# The metrics of a GAN need at least two test images.
 _LEAST_AT_A_SITE = 2
 
 
 class Picture(NamedTuple):
-    """A sample: its file, its normal path relative to the folder of its class, its label, and its frame or slice."""
+    """A sample: its file, its normalised path relative to its class folder, its label, and its frame or slice."""
 
     file: File
     name: bytes
@@ -44,23 +44,23 @@ class Picture(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """Different for all samples of a folder."""
+        """Unique among the samples of a folder."""
         return self.file.key + (b"\0%d" % self.frame if self.frame else b"")
 
 
 @dataclass
 class Parts:
-    """The samples of a folder.
+    """The samples of a folder, with their parts.
 
     Attributes:
-        names: of the classes.
-        pictures: by label and name.
-        is_test: of each picture.
-        matches: of each picture in the run's history.
-        origin: where the parts come from, for the user.
-        patients: of each image; "" where nothing names one.
-        contents: the digest of each image, as a history has it; while it is not known, a text that no other one has.
-        pixels: the same, but equal for all copies of an image.
+        names: the class names.
+        pictures: sorted by label and name.
+        is_test: for each sample.
+        matches: each sample's entry in the run's history.
+        origin: a description of where the parts come from.
+        patients: each sample's patient; "" if it is unknown.
+        contents: each sample's digest as in a history, or a unique placeholder until it is known.
+        pixels: likewise, but equal for all duplicates of an image.
         warnings: one sentence each.
     """
 
@@ -75,27 +75,27 @@ class Parts:
     warnings: list[str] = field(default_factory=list)
 
     def of(self, is_test: bool) -> list[Picture]:
-        """The pictures of one part."""
+        """Return the samples of one part."""
         return [picture for picture, its in zip(self.pictures, self.is_test, strict=True) if its == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
-        """A number for each image of one part; equal for those of one patient or file, and for copies."""
+        """Return a group number for each image of one part, shared within a patient or file, and by duplicates."""
         numbers: dict[bytes, int] = {}
         samples = zip(self.joined(self.of_patients) if joins_copies else self.of_patients, self.is_test, strict=True)
         return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
 
     @property
     def of_patients(self) -> list[bytes]:
-        """A name for each image: its patient's, or else its file's."""
+        """Each image's group name: its patient, or else its file."""
         samples = zip(self.patients, self.pictures, strict=True)
         return [b"\0" + normal(patient) if patient else picture.file.key for patient, picture in samples]
 
     def joined(self, groups: Sequence[bytes]) -> list[bytes]:
-        """The groups of the images, of which those with copies of one image are one."""
+        """Merge the groups that contain duplicates of the same image."""
         return overlap.joined(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
 
     def without(self, is_left_out: Sequence[bool]) -> Parts:
-        """The other samples."""
+        """Return a copy without the marked samples."""
         return replace(
             self,
             pictures=overlap.others(self.pictures, is_left_out),
@@ -108,10 +108,10 @@ class Parts:
 
 
 class Labelled(NamedTuple):
-    """The files of a folder that are of a class.
+    """The files of a folder that belong to a class.
 
     Attributes:
-        pictures: one for each file, by label and name.
+        pictures: one per file, sorted by label and name.
         is_test: by the path of each file; None where the data names no test part.
         valid: the files of the data's own validation part, which are not among `pictures`.
     """
@@ -124,7 +124,7 @@ class Labelled(NamedTuple):
 
 
 def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
-    """Map the folders, or the labels of a list, onto the classes. Raises DataError: no image is of a class."""
+    """Map the folders, or a list's labels, to the classes. Raises DataError if no image maps to a class."""
     folders = [*((one, False) for one in layout.classes), *((one, True) for one in layout.tested or ())]
     if data.is_external:
         folders += [(one, False) for one in layout.validated]
@@ -164,7 +164,7 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
 
 
 def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[Picture]:
-    """The files of the validation folder. They add no class, so that the networks are the same without them."""
+    """Return the files of the validation folder. They add no class, so they cannot change the networks."""
     valid = []
     for folder in layout.validated:
         name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
@@ -178,12 +178,12 @@ def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: Lef
 
 @dataclass(frozen=True)
 class Divider:
-    """Gives each sample its part.
+    """Assigns each sample to a part.
 
     Attributes:
-        earlier: its samples keep their part.
+        earlier: a history whose samples keep their parts.
         is_resumed: whether `earlier` is the run's own history.
-        inherited: the contents on which the initial weights have trained.
+        inherited: the digests of the samples that the initial weights were trained on.
     """
 
     labelled: Labelled
@@ -195,10 +195,11 @@ class Divider:
     inherited: frozenset[str]
 
     def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
-        """The training and test parts.
+        """Split the samples into the training and test parts.
 
         Args:
-            facts: of all DICOM and NIfTI files; with a history, of all files. Copies are found among these only.
+            facts: the metadata of all DICOM and NIfTI files or, with a history, of all files. Duplicates are found only
+                among these.
 
         Raises:
             DataError: `data.group_by` leaves no test images.
@@ -234,7 +235,7 @@ class Divider:
     def validation_part(
         self, files: Sequence[Picture], facts: Mapping[File, Facts], parts: Parts, left_out: LeftOut
     ) -> Parts:
-        """The frames of the data's own validation part, as samples without a test part."""
+        """Return the frames of the data's own validation part, none of which is marked as a test sample."""
         valid = self._undivided(files, facts, left_out)
         valid = _without_copies(
             valid, [True] * len(valid.pictures), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
@@ -254,12 +255,12 @@ class Divider:
         return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in inherited}
 
     def _inherited(self, parts: Parts) -> frozenset[str]:
-        """`inherited`, and the contents of these samples that have the same pixels."""
+        """Return `inherited`, plus the digests of the samples whose pixels match an inherited one."""
         samples = zip(parts.contents, parts.pixels, strict=True)
         return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
 
     def _seen(self, samples: Parts, is_measured: Sequence[bool], parts: Parts, name: str) -> list[str]:
-        """The warnings about measured samples that this run, or its initial weights, train on."""
+        """Warn of evaluated samples that this run, or its initial weights, train on."""
         measured = list(itertools.compress(samples.pixels, is_measured))
         trained = overlap.trained(parts.pixels, parts.is_test)
         return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
@@ -283,7 +284,7 @@ class Divider:
         )
 
     def _hold_out(self, parts: Parts) -> None:
-        """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
+        """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
         if self.data.is_private:
             parts.is_test = independently(parts.of_patients)
             parts.origin += "; about a tenth of the patients, or files, is held out for testing"
@@ -327,7 +328,7 @@ def content_of(picture: Picture, facts: Mapping[File, Facts]) -> str:
 
 
 def _frames(pictures: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> list[Picture]:
-    """One picture for each frame or slice."""
+    """Expand each file into one sample per frame or slice."""
     frames = []
     for picture in pictures:
         known = facts.get(picture.file)
@@ -349,7 +350,7 @@ def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[
 
 
 def _top_up(parts: Parts, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
-    """Give a site with too few test images the only image of a class; other sites train on that class."""
+    """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
     frames, copies = Counter(files), Counter(parts.pixels)
     wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):

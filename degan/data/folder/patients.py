@@ -1,6 +1,6 @@
-"""The patient of each image: what `data.group_by` names; else a list's column, DICOM's PatientID, or BIDS's subject.
+"""Determines each image's patient: from `data.group_by`, a list's column, DICOM's PatientID, or the BIDS subject.
 
-Without the setting, an ID that all images share names no patient, and a guessed column must have a patient's values.
+Without the setting, an ID that all images share is ignored, and a guessed column must have plausible patient IDs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from degan.data.names import few, shown
 from degan.errors import DataError
 from degan.settings.schema.data import FOLDER, NONE, Data
 
-# What anonymisers write in the place of an ID; it counts as an empty one.
+# Placeholders that anonymisers write instead of an ID, which count as empty.
 _NO_ID = ("anonymous", "anonymized", "anonymised", "anon", "unknown")
 _HASHES_OF_NO_ID = {dicom.identifier(spell(word)) for word in _NO_ID for spell in (str.lower, str.title, str.upper)}
 
@@ -26,17 +26,17 @@ _HASHES_OF_NO_ID = {dicom.identifier(spell(word)) for word in _NO_ID for spell i
 def with_folders(
     layout: Layout, data: Data, look_at: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
 ) -> Layout:
-    """The layout as one class if its folders are patients, and else as it is.
+    """Merge the layout into one class if its folders are patients; otherwise return it unchanged.
 
     Raises:
-        UsageError: they are patients, and the list that would give the labels is unclear.
+        UsageError: the folders are patients, and the label list is ambiguous.
     """
     if layout.tested is not None or data.label_column is not None or layout.lists.labels:
         return layout
     if not released_rules.are_patients(layout.classes, look_at):
         return layout
 
-    # A declared class is no patient, nor is a folder of several patients, such as grade_1 with the patient 1.
+    # A declared class is not a patient, nor is a folder with several patients, such as grade_1 with patient 1.
     if layout.rules == Rules.CURRENT:
         if {*data.class_names, *map(str, data.label_map)}.intersection(layout.names):
             return layout
@@ -52,11 +52,11 @@ def with_folders(
 
 
 class Patients:
-    """Decides once what names the patients of a folder.
+    """Chooses the source of a folder's patient IDs, once.
 
     Args:
-        labels: of the files of the training and test parts.
-        facts: of those that are DICOM.
+        labels: the labels of the training and test files.
+        facts: the metadata of the DICOM files among them.
 
     Raises:
         DataError: `data.group_by` names nothing that the images have.
@@ -101,7 +101,7 @@ class Patients:
         return [self._listed.get(file.path) or self._in_file(file, facts) for file in files]
 
     def named(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
-        """The patient by a list's standard column or by PatientID, which another `data.group_by` may have split."""
+        """Return the patients from a standard column or PatientID, which a different `data.group_by` may split."""
         listed = self._listed if self._group_by in (FOLDER, NONE) else {}
         ids = [
             listed.get(file.path) or (facts[file].identifiers[0] if file in facts and facts[file].identifiers else "")
@@ -112,7 +112,7 @@ class Patients:
 
     def _in_file(self, file: File, facts: Mapping[File, Facts]) -> str:
         if self._field is not None and file in facts and (identifiers := facts[file].identifiers):
-            # An anonymiser may empty the patient's ID, and keeps the images of a study together.
+            # An anonymiser may blank the patient ID but keep the study and series IDs.
             return next((one for one in identifiers[self._field :] if one not in self._empty), "")
         return nifti.subject(file.path) if self._field == 0 else ""
 
@@ -139,7 +139,7 @@ class Patients:
             )
 
     def _take(self, column: Column) -> bool:
-        """Use a column whose title is like a patient's, unless the data contradicts that; returns whether."""
+        """Use a column titled like a patient ID unless the data contradicts that, and return whether it is used."""
         values, title = set(column.values.values()), f"the column {shown(column.title)} of {shown(column.path)}"
         if_it_is = f"if it names the patients, write {line('group_by', column.title)}"
         in_files = {self._in_file(file, self._facts) for file in self._files if file.path in column.values}

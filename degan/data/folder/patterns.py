@@ -1,7 +1,7 @@
-"""The patterns of `data.exclude` and `data.masks`, and the patterns that describe given files.
+"""Matches the patterns of `data.exclude` and `data.masks`, and derives patterns that describe given files.
 
-As in `.gitignore`, a pattern names a file, or a folder with all that it holds, at any depth; with a leading `/` only
-directly in the root. `*` and `?` stay within a name, `**` does not, and `[0-9]` is one of these characters.
+As in `.gitignore`, a pattern matches a file, or a folder with all its content, at any depth; with a leading `/`, only
+directly in the root. `*` and `?` match within one name, `**` matches across folders, and `[0-9]` is a character class.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from collections.abc import Iterator, Sequence
 
 _TOKEN = re.compile(r"\*\*/|\*\*|\[!?\]?[^\]]*\]|.", re.DOTALL)
 _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
-# After so many patterns the remaining files are listed by their paths.
+# Beyond this many patterns, the remaining files are listed by path.
 _MOST_PATTERNS = 20
 
 
 def matches(pattern: str, path: str) -> bool:
-    """Whether a pattern names this path, which is relative to the root, or a folder above it."""
+    """Whether a pattern matches this root-relative path, or one of its parent folders."""
     return _compiled(pattern).search(unicodedata.normalize("NFC", path)) is not None
 
 

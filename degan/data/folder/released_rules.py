@@ -1,4 +1,4 @@
-"""The rules by which degan guesses what no setting says. They are frozen: stored runs are read by them.
+"""The rules by which degan guesses what the settings do not say. They are frozen, because stored runs depend on them.
 
 | guess | setting that replaces it |
 | --- | --- |
@@ -7,7 +7,7 @@
 | the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
 | whether the folders are patients, or the classes of a list | `data.label_column` |
 
-Add no rule and no word here. The callers warn of each guess, and for a new run drop one that the data contradicts.
+Do not add rules or words here. The callers warn of each guess and, for a new run, drop one that the data contradicts.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ _ROLES = {
 }
 # trainA is "train" and "A".
 BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Za-z])(?=\d)")
-# A name that could mean a part: a word for a part, or a long one at the end of a word, as in xtrain. A strain and a
-# contest match too, so only siblings of both kinds are doubtful.
+# Names that could mean a part: a word for a part, or a long one as a suffix, as in xtrain. "strain" and "contest" match
+# too, so only siblings that match both patterns are ambiguous.
 TRAINS, TESTS = (
     re.compile(rf"(?:(?<![^\W\d_])(?:{words})|{long})(?![^\W\d_])")
     for words, long in (
@@ -49,7 +49,7 @@ _PART_OF = {word: role for role, words in WORDS.items() for word in words.split(
 
 
 def role(name: str) -> str | None:
-    """The part that a folder of this name holds by custom: "train", "test", "valid" or None."""
+    """Return the part that a folder name conventionally means: "train", "test", "valid" or None."""
     return next((role for role, words in _ROLES.items() if words.fullmatch(name.strip().casefold())), None)
 
 
@@ -87,17 +87,17 @@ _LOOKED_AT = 3
 
 
 def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], bool | None]) -> Iterator[File]:
-    """The masks below a folder.
+    """Yield the masks below a folder.
 
         3.png, 3_mask.png           also mask_3.png, 3_mask_1.png, 3-seg.png, 3_gt.png; 3_t1.nii.gz, 3_seg.nii.gz
         images/3.png, masks/3.png   also labels/, annotations/, imagesTr/ and labelsTr/
 
-    Such a file is a mask only if its image is there. Where names only hint at masks (3_lesion.png, SegmentationClass/
-    beside JPEGImages/), the masks must be flat, and the images beside them not.
+    Such a file is a mask only if its image exists. If the names only hint at masks (3_lesion.png, or SegmentationClass/
+    next to JPEGImages/), the masks must be flat and the other images must not be.
 
     Args:
-        labels: those that the user has declared; a folder of such a name is a class.
-        is_flat: whether an image has only a few values; None where it cannot be read.
+        labels: the declared labels; a folder with such a name is a class.
+        is_flat: returns whether an image has only a few distinct values, or None if it is unreadable.
     """
     files, folders = folder.files, list(folder.folders)
     if any(map(_is_named_mask, files)):
@@ -136,7 +136,7 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
 
 def spread(files: list[File]) -> list[File]:
-    """The few files whose pixels stand for all of these."""
+    """Return a few evenly spaced files as representatives of all."""
     return files[:: -(-len(files) // _LOOKED_AT)]
 
 
@@ -160,7 +160,7 @@ def _names(image: File) -> tuple[str, str]:
 
 # --- columns --------------------------------------------------------------------------------------
 
-# The titles of columns as `plain` gives them, the most certain first.
+# Column titles as normalised by `plain`, the most reliable first.
 FILES = ("filename", "filepath", "imagepath", "imagename", "imageid", "file", "image", "path", "id", "name")
 LABELS = ("label", "labels", "classname", "class", "category", "target")
 DIAGNOSES = ("diagnosis", "dx", "finding", "findings", "findinglabels")
@@ -175,7 +175,7 @@ PATIENTS = (
 SPLITS = ("split", "datasplit", "traintest", "traintestsplit", "partition")
 # These are the split only if their values are the names of parts.
 MAYBE_SPLITS = ("set", "subset", "dataset", "datasets", "part", "phase", "usage", "fold")
-# Columns of yes and no, with the part that each answer means.
+# Boolean columns, with the parts that true and false mean.
 FLAGS = {
     **dict.fromkeys(("istrain", "istraining"), ("train", "test")),
     **dict.fromkeys(("istest", "istesting"), ("test", "train")),
@@ -199,7 +199,7 @@ def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[i
     others = [column for column, title in enumerate(table.titles) if title and column not in (*usual, *labels)]
     found = [column for column in usual if matches(column)]
 
-    # A number may be a file's name by chance, so a column with suffixes goes first.
+    # A number may match a file name by chance, so prefer a column with suffixes.
     def has_suffix(column: int) -> bool:
         return names_a_file(min(table.values(column)))
 
@@ -210,7 +210,7 @@ def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[i
 
 
 def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -> list[int]:
-    """The columns that may hold the labels; with more than one the list is unclear.
+    """Return the columns that may hold the labels. More than one means that the list is ambiguous.
 
     Args:
         taken: the columns of the files, the patients and the parts.
@@ -221,7 +221,7 @@ def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -
         known = (*taken, *table.named((*_CAPTIONS, *FILES, *PATIENTS)))
         columns = [one for one, title in enumerate(table.titles) if title and one not in known and table.values(one)]
 
-    # A name beside its number says the same twice.
+    # A class name next to its number is the same label twice.
     together = {tuple(row[column] for column in columns) for row in table.rows}
     is_same = all(len({one[place] for one in together}) == len(together) for place in range(len(columns)))
     return columns[:1] if columns and is_same and plain(table.titles[columns[0]]) in LABELS else columns
@@ -239,7 +239,7 @@ def part_column(table: Table, labels: int | None) -> int | None:
         one
         for one in table.named(list(FLAGS))
         if all(value.casefold() in (*YES, *NO) for value in table.values(one))
-        # Elsewhere than in fastai's lists, is_valid is a check of quality, which most images pass.
+        # Outside fastai's lists, is_valid is a quality flag, which is true for most images.
         and not (
             FLAGS[plain(table.titles[one])][0] == "valid"
             and 2 * sum(row[one].casefold() in YES for row in table.rows) > len(table.rows)
@@ -255,7 +255,7 @@ def part_column(table: Table, labels: int | None) -> int | None:
 
 
 def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
-    """Whether the classes of a list are the sub-folders, by their names or by numbers; these then keep their names."""
+    """Whether a list's classes merely repeat the sub-folders, by name or number. The folder names are then kept."""
     folders = {frozenset(inner.pictures()): inner.name for inner in folder.filled if len(classes) > 1}
     names = [folders.get(frozenset(each.files)) for each in classes]
     return len(folders) == len(classes) and all(

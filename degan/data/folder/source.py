@@ -1,4 +1,4 @@
-"""The data set of a folder, and its sources. Unless declared, it has 1 channel if all files are grey."""
+"""Builds the dataset of an image folder, and its sources. By default it has 1 channel if all files are greyscale."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ _UNKNOWN_ANCESTOR = (
 
 
 def folder(data: Data) -> DataSet:
-    """List the pictures below `data.root` and look at each of them, or at what the cache knows of them.
+    """List and scan the images below `data.root`, using the cache where possible.
 
     Raises:
-        DataError: no such folder, no images, no way to know the parts, a class without images, a test class that is
-            not a training class, or pictures that cannot be read.
+        DataError: the folder is missing or empty, its parts are ambiguous, a class has no images, a test class is not a
+            training class, or images are unreadable.
     """
     root = root_of(data, layout.EXPECTED)
     if (archive := npz.find(root)) is not None:
@@ -58,7 +58,7 @@ def folder(data: Data) -> DataSet:
 
     before = history.of_run(data)
     if data.is_external:
-        # The history gives the scale of the values; its rules for folders and lists are those of the run's own data.
+        # The history provides the scaling. Its rules for folders and lists apply only to the run's own data.
         return _read(root, data, before, Rules.CURRENT)
     if before is None and (stored := history.first_release(data)):
         before = _recovered(root, data, *stored)
@@ -76,7 +76,7 @@ def folder(data: Data) -> DataSet:
 
 
 def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
-    """The history of a run of the first release, which kept none: the files that give its digest again."""
+    """Reconstruct the history of a first-release run, which kept none, from the files that reproduce its digest."""
     candidates: list[Callable[[File], bool]] = [
         lambda file: True,
         lambda file: file.ctime_ns <= started_ns,
@@ -104,13 +104,13 @@ def _read(
     version: int = LATEST,
     ancestor: History | None = None,
 ) -> DataSet:
-    """The data set of a folder.
+    """Build the dataset of a folder.
 
     Args:
-        before: the history of its run.
-        was_there: which files count; None for all.
-        version: of the rules for DICOM and NIfTI, unless the history has one.
-        ancestor: the recovered history of `init_from`, where that run kept none.
+        before: the run's history.
+        was_there: selects the files to use; None for all.
+        version: the version of the DICOM and NIfTI rules, unless the history has one.
+        ancestor: the reconstructed history of `init_from`, if that run kept none.
     """
     left_out, guesses, is_first_release = LeftOut(), Guesses(), rules <= Rules.FIRST_LISTS
     tree = read_tree(root, left_out, data.exclude)
@@ -133,7 +133,7 @@ def _read(
     who = patients.Patients(labels, found, headers, data, guesses)
     divider = Divider(labelled, found, who, data, earlier, before is not None, frozenset(inherited))
 
-    # Test files are decoded when they are first opened, so a division comes first, although it knows no copies yet.
+    # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
         tested = divider.divide(headers, LeftOut()).of(is_test=True)
         headers |= checker.check(list(labels), [picture.file for picture in tested])
@@ -154,7 +154,7 @@ def _read(
     contents = {part: revision + _content(pictures[part], parts.names, files) for part in PARTS}
     whole = [b"\0part\0" + content for content in contents.values()]
 
-    # The networks of a resumed run keep their channels, and what the values mean to them.
+    # A resumed run keeps its number of channels and its scaling.
     has_colour = any(facts.kind == COLOUR for facts in files.values())
     scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
     scales |= medical.ct_scale(files, data, reading)
@@ -188,7 +188,7 @@ def _read(
             of_valid = divider.validation_part(labelled.valid, facts, parts, left_out)
             valid, valid_warnings = _valid_source(of_valid, facts, common, min(sizes[0])), of_valid.warnings
     except DataError as error:
-        # No weight depends on this part, so it stops no run.
+        # The weights do not depend on this part, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
     windows = Counter(facts.window for facts in files.values() if facts.window)
@@ -221,7 +221,7 @@ def _read(
 
 
 def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image_size: int) -> FolderSource | None:
-    """Raises DataError: the images have values for which the training images give no scale."""
+    """Build the validation source. Raises DataError if the training images give no scale for its values."""
     if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
         raise DataError(f"it has {min(kinds)}, and the other parts have none; save all images alike")
     source = FolderSource(valid.pictures, _content(valid.pictures, valid.names, files), common, image_size)
@@ -232,7 +232,7 @@ def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image
 
 
 def _readable(labelled: Labelled, checker: Checker, left_out: LeftOut, guesses: Guesses) -> Labelled:
-    """Without the DICOM and NIfTI files that cannot be read, if every class has other images, which trained before."""
+    """Drop unreadable DICOM and NIfTI files if every class has ordinary images, on which earlier releases trained."""
     medical = [picture.file for picture in labelled.pictures if picture.file.reader != PILLOW]
     classes = {picture.label for picture in labelled.pictures}
     if classes != {picture.label for picture in labelled.pictures if picture.file.reader == PILLOW}:
@@ -278,7 +278,7 @@ class _Common:
 
 
 class FolderSource(Source):
-    """One part of a folder; an image is decoded when it is first taken, and then kept as uint8 where all have room."""
+    """One part of a folder. An image is decoded on first use, and cached as uint8 if all images fit in memory."""
 
     def __init__(self, pictures: Sequence[Picture], content: bytes, common: _Common, image_size: int) -> None:
         labels = [picture.label for picture in pictures]
@@ -287,7 +287,7 @@ class FolderSource(Source):
         self.pictures = pictures
         self._content, self._common = content, common
 
-        # A page of an empty array takes no memory until an image is written there.
+        # An empty array's pages take no memory until an image is written to them.
         shape = len(pictures), *self.sample_shape
         free = memory.free_bytes()
         self._pixels = memory.shared_bytes(shape) if free is None or math.prod(shape) <= free / 2 else None
@@ -303,7 +303,7 @@ class FolderSource(Source):
             return torch.from_numpy(np.array(pixels, dtype=np.uint8).reshape(-1, *self.sample_shape))
         for index in np.unique(chosen[~self._is_decoded[chosen]]):
             if not self._is_decoded[index]:
-                # A volume is read as a whole, so all its slices are kept.
+                # A volume is read in one piece, so cache all its slices.
                 together = self._of_same_file(int(index) % len(self))
                 self._pixels[together] = self._decode(together)
                 self._is_decoded[together] = True
@@ -318,7 +318,7 @@ class FolderSource(Source):
         return source
 
     def _of_same_file(self, index: int) -> list[int]:
-        """The samples of one file, which follow each other."""
+        """Return the indices of the samples from the same file, which are consecutive."""
         file, first, last = self.pictures[index].file, index, index
         while first > 0 and self.pictures[first - 1].file == file:
             first -= 1
@@ -327,12 +327,12 @@ class FolderSource(Source):
         return list(range(first, last + 1))
 
     def _decode(self, indices: list[int]) -> list[np.ndarray]:
-        """Samples of one file, each as uint8 (*sample_shape). Raises DataError: the file cannot be read."""
+        """Decode samples of one file, each as uint8 (*sample_shape). Raises DataError if the file is unreadable."""
         file, frames = self.pictures[indices[0]].file, [self.pictures[index].frame for index in indices]
         path, scales = self._common.root / file.path, self._common.scales
         try:
             return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
-        except Exception as error:  # The decoders raise many kinds.
+        except Exception as error:  # The decoders raise many types.
             raise unreadable(path, error) from None
 
 
@@ -344,14 +344,14 @@ def decode_file(
     scales: dict[str, Scale],
     reading: Reading,
 ) -> list[np.ndarray]:
-    """Frames of a file of any format, each as uint8 `sample_shape`. Raises Exception: of any kind, as readers do."""
+    """Decode frames of a file of any format, each as uint8 `sample_shape`. The decoders may raise any exception."""
     if reader == PILLOW:
         return [decode(path, sample_shape, scales)]
     return medical.decode(path, reader, frames, sample_shape, scales, reading)
 
 
 def _content(pictures: Sequence[Picture], classes: Sequence[str], files: dict[File, Facts]) -> bytes:
-    """Everything that determines the pictures: class, name, size and sampled bytes of each."""
+    """Return the input of the digest: each image's class, name, size and sampled bytes."""
     return b"".join(
         b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_of(one, files).encode())
         for one in pictures
@@ -370,7 +370,7 @@ def _scales(files: dict[File, Facts], data: Data, is_site: bool) -> dict[str, Sc
 
 
 def _values(files: dict[File, Facts], scales: dict[str, Scale]) -> str:
-    """The rules of the values; with counts where the data mixes kinds."""
+    """Describe how the values are scaled, with counts if the data mixes kinds."""
     rules = {OWN_RANGE: f"{OWN_RANGE}, the window or the range of each file becomes -1 to 1"}
     rules |= {kind: scale.rule(kind, "images") for kind, scale in scales.items()}
     kinds = Counter(CT if facts.window and CT in scales else facts.kind for facts in files.values())

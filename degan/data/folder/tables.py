@@ -1,4 +1,4 @@
-"""The header and the rows of a label list, however a program has saved it."""
+"""Parses the header and rows of a label list, as saved by various programs."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from degan.utils import text_files
 _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|NaN|nan|NULL|\?")
 _WHOLE = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
 _SCIENTIFIC = re.compile(r"-?[0-9](?:[.,][0-9]+)?[eE]\+0[0-4]")
-# The header is among so many rows.
+# The header is searched for in this many rows.
 _MOST_ABOVE = 30
 
 
 @dataclass(frozen=True)
 class Table:
-    """A list with its header.
+    """A parsed label list.
 
     Attributes:
-        where: the beginning of a message about it.
-        titles: of the columns.
+        where: the prefix of messages about it.
+        titles: the column titles.
         rows: as long as `titles`; "" is an empty cell.
-        undecoded: the error of a file that is no UTF-8, and was read as Windows-1252.
+        undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
     """
 
     where: str
@@ -43,13 +43,13 @@ class Table:
     undecoded: UsageError | None = None
 
     def named(self, names: Sequence[str]) -> list[int]:
-        """The filled columns with one of these plain titles, in the order of the titles."""
+        """Return the non-empty columns that have one of these normalised titles, in the order of `names`."""
         titles = list(map(plain, self.titles))
         found = [column for name in dict.fromkeys(names) for column, title in enumerate(titles) if title == name]
         return [column for column in found if self.values(column)]
 
     def values(self, column: int) -> set[str]:
-        """The different values of a column."""
+        """Return the distinct non-empty values of a column."""
         return {row[column] for row in self.rows} - {""}
 
     def listed(self, columns: Sequence[int] | None = None) -> str:
@@ -59,7 +59,7 @@ class Table:
 
 
 def plain(title: str) -> str:
-    """A title in small letters, without blanks and signs."""
+    """Normalise a title: lower case, without spaces and punctuation."""
     return re.sub(r"[\W_]", "", title.casefold())
 
 
@@ -67,8 +67,8 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     """The table in a .csv, .tsv, .jsonl or .xlsx file; None where it has no rows.
 
     Args:
-        wanted: titles by which the header is found.
-        labels: those that the user has named; such a cell is not empty, even if it reads `NA`.
+        wanted: titles that identify the header row.
+        labels: the declared labels; such a cell does not count as empty, even if it reads `NA`.
 
     Raises:
         UsageError: the file cannot be read, or is damaged.
@@ -95,7 +95,7 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
 
 
 def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
-    """The rows of a text file, the header among them. Raises UsageError: it is damaged."""
+    """Return the rows of a text file, including the header. Raises UsageError if it is damaged."""
     if path.suffix.lower() != ".jsonl":
         return [row for _, row in text_files.rows(text, where)]
     try:
@@ -107,7 +107,7 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
 
 
 def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
-    """The rows of a CSV file. The separator is the one that most lines have: a note may have many commas."""
+    """Parse a CSV file. The separator is the one that occurs in most lines, since one cell may have many commas."""
     # `#` is also the title of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
@@ -121,7 +121,7 @@ def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
 
 
 def _header(rows: list[list[str]], known: set[str]) -> int | None:
-    """The number of the row with the titles; None for two columns without titles."""
+    """Return the index of the header row; None for two columns without a header."""
     first = rows[:_MOST_ABOVE]
     widths = [sum(map(bool, row)) for row in first]
     wide = [number for number, width in enumerate(widths) if width >= min(2, max(widths))]
@@ -137,7 +137,7 @@ def _text(value: Any) -> str:
 
 
 def _cell(value: Any, labels: Collection[str]) -> str:
-    """A cell as text. A whole number is the same whether it was saved as 1, 1.0, 1,00 or 1E+00."""
+    """Normalise a cell to text. An integer is the same whether it was saved as 1, 1.0, 1,00 or 1E+00."""
     text = _text(value)
     if _EMPTY.fullmatch(text) and text not in labels:
         return ""
@@ -149,7 +149,7 @@ def _cell(value: Any, labels: Collection[str]) -> str:
 
 
 def _in_code_page(path: Path, error: UsageError) -> str:
-    """The text of a file as Excel saves it in Western Europe and America. Raises `error`: it is no such text."""
+    """Decode a file as Windows-1252, Excel's Western default. Raises `error` if it is not text."""
     try:
         content = path.read_bytes() if path.is_file() else b"\0"
     except OSError:
@@ -168,7 +168,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
             warnings.simplefilter("ignore")
             with open(path, "rb") as stream:
                 book = openpyxl.load_workbook(stream, data_only=True)
-    except Exception as error:  # openpyxl raises many kinds
+    except Exception as error:  # openpyxl raises many types
         raise DataError(f"{where} is not a readable workbook ({reason_of(error)}); save it again as .xlsx") from None
 
     sheets = {sheet.title: _of_sheet(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
@@ -185,7 +185,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
 
 
 def _of_sheet(sheet: Any) -> list[list[str]]:
-    """The cells of a sheet as text. Cells that are merged downwards all have the value that the sheet shows."""
+    """Return a sheet's cells as text. Vertically merged cells all get the displayed value."""
     rows = [[_text(value) for value in row] for row in sheet.iter_rows(min_row=1, min_col=1, values_only=True)]
     for merged in sheet.merged_cells.ranges:
         for row in rows[merged.min_row : merged.max_row]:

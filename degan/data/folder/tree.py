@@ -1,7 +1,7 @@
-"""The pictures below a folder, by the folders that hold them, with all that is left out and why.
+"""Lists the images below a folder as a tree, and records what is skipped and why.
 
-Links are followed, to files and to folders. A picture is a file with the suffix of DICOM, of NIfTI or of a format that
-Pillow reads, in any case. A file without a known suffix is a picture if its first bytes are those of one.
+Links to files and folders are followed. An image is a file with a DICOM or NIfTI suffix, or that of a format that
+Pillow reads, in any case. A file without a known suffix is identified by its first bytes.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from degan.data.folder import dicom, nifti, patterns
 from degan.data.names import normal, shown
 from degan.errors import DataError
 
-# Without documents, films and tables, some of which Pillow opens as well.
+# Excludes documents, videos and tables, some of which Pillow can open too.
 _FORMATS = {
     *("AVIF", "BMP", "DIB", "GIF", "HEIF", "ICO", "JPEG", "JPEG2000", "MPO", "PCX", "PNG", "PPM", "QOI", "SGI", "TGA"),
     *("TIFF", "WEBP", "XBM", "XPM"),
 }
-# Files that may hold the labels of the pictures beside them; see `degan.data.folder.label_lists`.
+# The names of label lists; see `degan.data.folder.label_lists`.
 LISTS = re.compile(r"dataset\.json|(?:labels|metadata)\.(?:csv|tsv|jsonl|xlsx?|ods)")
 EXCLUDED = "file or folder in data.exclude"
-# The readers of pictures.
+# The image readers.
 PILLOW, DICOM, NIFTI = "pillow", "dicom", "nifti"
 _SYSTEM = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information", "lost+found"}
-# Of files that people keep beside their pictures.
+# The suffixes of files that commonly accompany images.
 _ORDINARY = re.compile(
     r"\.(?:7z|avi|bin|bz2|cfg|csv|db|docx?|gz|h5|hdf5|hei[cf]|html|ini|ipynb|jsonl?|lock|log|mat|md|mov|mp4|npy|npz"
     r"|parquet|pdf|pkl|pth?|py|raw|rst|sh|sqlite|svg|tar|tgz|toml|tsv|txt|xlsx?|xml|xz|ya?ml|zip|zst)"
@@ -42,7 +42,7 @@ _ORDINARY = re.compile(
 
 
 class File(NamedTuple):
-    """A picture file: its path relative to the root, that path in the normal form, and what the disk knows of it."""
+    """An image file: its path relative to the root, that path normalised, and its stat fields."""
 
     path: str
     key: bytes
@@ -60,21 +60,21 @@ class File(NamedTuple):
 
     @property
     def marks(self) -> tuple[int, ...]:
-        """Different after a change of the file: a copy that keeps its time has another inode or status time."""
+        """Changes whenever the file does: a copy that preserves the mtime has a different inode or ctime."""
         return self.size, self.mtime_ns, self.ctime_ns, self.inode
 
 
 @dataclass
 class Folder:
-    """A folder below `root`, or the pictures of one label in a list. As a text it is its whole path, for messages.
+    """A folder below `root`, or the images with one label in a list. `str` gives its full path, for messages.
 
     Attributes:
         path: relative to the root; "" for the root.
-        name: of the folder, or the label.
-        files, folders: the pictures and the sub-folders here, in the order of their normal names.
-        broken, lists: the paths of the links to nothing and of the lists of labels, here.
-        others: the paths of the files here that are not images.
-        excluded: the patterns of `data.exclude` that have matched here.
+        name: the folder's name, or the label.
+        files, folders: the images and sub-folders directly in it, sorted by normalised name.
+        broken, lists: the paths of its broken links and of its label lists.
+        others: the paths of its files that are not images.
+        excluded: the patterns of `data.exclude` that matched in it.
     """
 
     root: Path
@@ -100,15 +100,15 @@ class Folder:
 
     @property
     def filled(self) -> list[Folder]:
-        """The sub-folders that have pictures."""
+        """The sub-folders that contain images."""
         return [folder for folder in self.folders if folder.has_pictures]
 
     def pictures(self) -> list[File]:
-        """All pictures here and below."""
+        """Return all images in and below this folder."""
         return [file for folder in self.walk() for file in folder.files]
 
     def remove(self, files: Collection[File]) -> None:
-        """Take these images out, here and below, with the folders that hold no others."""
+        """Remove these images recursively, along with the folders that become empty."""
         self.files = [file for file in self.files if file not in files]
         filled = self.filled
         for folder in filled:
@@ -131,16 +131,16 @@ def read_tree(
     above: frozenset[tuple[int, int]] = frozenset(),
     failed: Callable[[str, DataError], None] | None = None,
 ) -> Folder:
-    """A folder with all pictures below; what is no picture goes into `left_out`.
+    """List a folder recursively. Entries that are not images are counted in `left_out`.
 
     Args:
         exclude: patterns of the files and folders that are not read.
-        path: of the folder, relative to `root`.
+        path: the folder's path, relative to `root`.
         above: device and inode of the folders that contain this one.
-        failed: gets the path and the error of an entry that cannot be read; without it the error is raised.
+        failed: called with the path and error of an unreadable entry; without it, the error is raised.
 
     Raises:
-        DataError: a folder or a file cannot be read, or two names differ only in the form of an accent.
+        DataError: a folder or file is unreadable, or two names differ only in Unicode normalisation.
     """
     folder = Folder(root, path, os.path.basename(path))
     entries, own_place = _listed(folder)
@@ -182,27 +182,27 @@ def read_tree(
 
 
 def file_at(path: Path) -> File | None:
-    """One file by itself; None if it is not an image. Raises DataError, OSError: it cannot be read."""
+    """Describe a single file; None if it is not an image. Raises DataError or OSError if it is unreadable."""
     reader = _reader(path)
     return None if reader is None else _file(path.name, path.stat(), reader)
 
 
 def names_a_file(path: str) -> bool:
-    """Whether a path that leads to nothing has the suffix of a picture or of another ordinary file; n02.fox has not."""
+    """Whether a path has the suffix of an image or another common file type; n02.fox does not."""
     suffix = _suffix(path)
     is_medical = suffix in (*dicom.SUFFIXES, *nifti.SUFFIXES)
     return is_medical or suffix in Image.registered_extensions() or _ORDINARY.fullmatch(suffix) is not None
 
 
 def stem_of(path: str) -> str:
-    """A path without the suffix of a picture; a UID such as 1.2.840.5 has none."""
+    """Strip a known file suffix from a path. A UID such as 1.2.840.5 has none."""
     if path.lower().endswith(".nii.gz"):
         return path[: -len(".nii.gz")]
     return os.path.splitext(path)[0] if names_a_file(path) else path
 
 
 def _listed(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
-    """The entries of a folder in the order of their normal names, and its device and inode. Raises DataError."""
+    """Return a folder's entries sorted by normalised name, and its device and inode. Raises DataError."""
     try:
         with os.scandir(folder.root / folder.path) as listing:
             entries = sorted(listing, key=lambda entry: normal(entry.name))
@@ -219,7 +219,7 @@ def _listed(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
 
 
 def _status(entry: os.DirEntry[str]) -> os.stat_result | None:
-    """What the disk knows of an entry; None for a link to nothing. Raises DataError."""
+    """Stat an entry; None for a broken link. Raises DataError."""
     try:
         return entry.stat()
     except OSError as error:
@@ -261,10 +261,10 @@ def _is_picture(entry: os.DirEntry[str] | Path) -> bool:
     except OSError as error:
         if error.errno is not None:
             raise _denied(os.fspath(entry), error, "read") from None
-        return False  # Pillow's own OSErrors have no number.
+        return False  # Pillow's own OSErrors have no errno.
     except Image.DecompressionBombError:
-        return True  # A picture, which the look at it refuses with its reason.
-    except Exception:  # Pillow's decoders raise many kinds
+        return True  # It is an image; the scan will refuse it with the reason.
+    except Exception:  # Pillow's decoders raise many types
         return False
 
 
@@ -273,7 +273,7 @@ def _suffix(path: str) -> str:
 
 
 def _reason(suffix: str) -> str:
-    """The reason to leave out a file by its suffix. Numbers and the like are one reason: there may be one a file."""
+    """Return the reason for skipping a file by its suffix. Numeric suffixes share one reason, as each may be unique."""
     if not suffix:
         return "no suffix, and not an image"
     return f"suffix {suffix}" if re.fullmatch(r"\.[a-z][a-z0-9_]{0,9}", suffix) else "another suffix"
