@@ -1,7 +1,7 @@
-"""Starts a run on this machine: a plan, its Redis servers, one process a worker, and a live table.
+"""Starts and watches runs: the plan, the Redis servers, one process per worker, and a live table.
 
-Workers are started by command line, never by import. So the package loads no torch, and `python -m launch`
-starts fast.
+Workers are started by command line, never by import, so this package does not load torch and `python -m launch` starts
+quickly.
 """
 
 from degan.utils.import_names import plain_folders

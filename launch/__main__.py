@@ -1,4 +1,4 @@
-"""`python -m launch COMMAND`; `launch.commands` has the table."""
+"""`python -m launch COMMAND`; the commands are listed in `launch.commands`."""
 
 import sys
 

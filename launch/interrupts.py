@@ -1,4 +1,4 @@
-"""Ctrl-C, SIGTERM and a closed terminal as a counter to check, instead of an exception anywhere."""
+"""Turns Ctrl-C, SIGTERM and a closed terminal into a counter to poll, instead of an asynchronous exception."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 
 class Interrupted(BaseException):
-    """A person has ended what the launcher was doing."""
+    """The user has interrupted the launcher."""
 
     def __init__(self, number: int) -> None:
         super().__init__(f"interrupted by {signal.Signals(number).name}")
@@ -19,7 +19,7 @@ class Interrupted(BaseException):
 
 @contextlib.contextmanager
 def handling(numbers: Iterable[signal.Signals], handle: Callable[[int], object]) -> Iterator[None]:
-    """A context in which a function gets these signals; without effect outside the main thread, as Python wants."""
+    """Handle these signals with a function inside the context. Does nothing outside the main thread."""
     with contextlib.ExitStack() as stack:
         for number in numbers if threading.current_thread() is threading.main_thread() else ():
             before = signal.signal(number, lambda came, frame: handle(came))
@@ -28,7 +28,7 @@ def handling(numbers: Iterable[signal.Signals], handle: Callable[[int], object])
 
 
 def raising() -> contextlib.AbstractContextManager[None]:
-    """A context in which each of the signals raises `Interrupted`, for work that has no place to check."""
+    """Raise `Interrupted` on each of the signals inside the context, for work that cannot poll."""
 
     def interrupt(number: int) -> None:
         raise Interrupted(number)
@@ -43,7 +43,7 @@ def _ending() -> list[signal.Signals]:
 
 
 class Interrupts(contextlib.ExitStack):
-    """Counts the signals that ask the launcher to end, from `with` to its end."""
+    """A context manager that counts the signals that ask the launcher to stop."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class Interrupts(contextlib.ExitStack):
 
     @property
     def count(self) -> int:
-        """How many signals came."""
+        """How many signals have arrived."""
         return len(self._came)
 
     @property
@@ -69,10 +69,10 @@ class Interrupts(contextlib.ExitStack):
         return 128 + self._came[0]
 
     def check(self) -> None:
-        """End the launch if a signal came.
+        """Abort the launch if a signal has arrived.
 
         Raises:
-            Interrupted: a signal came.
+            Interrupted: a signal has arrived.
         """
         if self._came:
             raise Interrupted(self._came[0])

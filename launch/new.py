@@ -1,7 +1,7 @@
-"""Writes a commented experiment.yaml into the present folder: `python -m launch new [NAME]`.
+"""Writes a commented experiment.yaml into the current folder: `python -m launch new [NAME]`.
 
-Defaults and choices come from the structs of `config`, so they are those of the reader. A line `#key: value` is a
-default that a person changes by taking the `#` away; a line that begins with `# ` is for the person alone.
+Defaults and choices come from the settings schema, so they always match the loader. A line `#key: value` is a default,
+which the user changes by removing the `#`. A line that begins with `# ` is a plain comment.
 """
 
 from __future__ import annotations
@@ -135,20 +135,20 @@ def run(
     """Write the file, and print the next commands.
 
     Args:
-        name: of the experiment; None for the name of the present folder.
-        workers: how many train on this machine; not used where there are hosts.
-        hosts: a host, or host:port, for each worker, with commas between them.
-        is_algorithm: write the example of own algorithms instead.
-        overrides: settings of the data, as `data.key=value`.
-        classify: write a classifier instead of a GAN.
+        name: the experiment's name; None for the name of the current folder.
+        workers: the number of local workers; ignored if there are hosts.
+        hosts: a comma-separated host or host:port for each worker.
+        is_algorithm: whether to write the template for custom algorithms instead.
+        overrides: data settings, as `data.key=value`.
+        classify: whether to write a classifier instead of a GAN.
         minutes: how long the run may take; None for a first run of at most about ten minutes.
-        epsilon: write a private classifier or generator that spends it.
+        epsilon: if given, write a private classifier or generator with this budget.
 
     Returns:
         The exit code: 0.
 
     Raises:
-        UsageError: a value does not fit, the images cannot be read, or the file exists already; nothing is written.
+        UsageError: a value is invalid, the images are unreadable, or the file already exists. Nothing is written then.
     """
     if is_algorithm:
         return write_algorithm(log)
@@ -221,13 +221,13 @@ def _conclude(text: str, name: str, hosts: str, log: Log) -> int:
 def _private_text(
     name: str, data: dict[str, Any], mode: str, peers: int | list[str], classify: bool, epsilon: float, log: Log
 ) -> str:
-    """The file of a private recipe. It may go to other sites, so it has no figure of the data. Raises UsageError."""
+    """Return the file of a private recipe. It may be sent to other sites, so it has no statistics of the data."""
     block, is_folder = "classifier" if classify else "model", data["name"] == "folder"
     on_hosts = isinstance(peers, list)
     data = {"split": {"kind": "own" if on_hosts and is_folder else "iid"}} | data
     plain = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
     plain["mode"] = {"name": str(mode)}
-    # All else is refused before the images are read.
+    # Validate all other settings before reading the images.
     degan.settings.build(plain | {"data": ({"classes": [0, 1], "channels": 1} if is_folder else {}) | data})
 
     if is_folder and expand(data["root"], "--root").exists():
@@ -271,7 +271,7 @@ def _private_text(
 
 
 def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
-    """The values of `--set data.key=value` by key. Raises UsageError: one is of another form."""
+    """Parse `--set data.key=value` into values by key. Raises UsageError for any other form."""
     given = {}
     for item in overrides:
         setting = re.fullmatch(r"\s*data\.(?!name\b|root\b)(\w+)\s*=(.*)", item, re.DOTALL)
@@ -282,7 +282,7 @@ def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
 
 
 def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
-    """The settings of `run` that fit the minutes on this machine; says how long they take."""
+    """Return the `run` settings that fit into `minutes` on this machine, and print the expected duration."""
     command = [sys.executable, "-m", "degan.worker.duration", text, str(workers), json.dumps(minutes)]
     done = processes.run(command, environment=processes.environment_for_degan())
     if done.code:
@@ -294,7 +294,7 @@ def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[st
 
 
 def _say_untimed(why: str, minutes: float | None, log: Log) -> None:
-    """Raises UsageError: the user has asked for a length."""
+    """Report that the run cannot be timed. Raises UsageError if the user asked for a duration."""
     if minutes is not None:
         raise UsageError(f"--minutes: the run cannot be timed ({why}); leave it out, and set run.steps in the file")
     log.show(f"the run cannot be timed ({why}); once it trains, it shows the time left")
@@ -303,16 +303,18 @@ def _say_untimed(why: str, minutes: float | None, log: Log) -> None:
 def _recipe(
     data: dict[str, Any], workers: int, mode: str, wishes: Sequence[Any], log: Log
 ) -> tuple[str, dict[str, Any], list[str], dict[str, Any]]:
-    """The mode and the blocks that fit the images and this machine, what to expect, and the guessed data settings.
+    """Choose a recipe for the images and this machine.
+
+    Returns the mode, the settings blocks, lines about what to expect, and the guessed data settings.
 
     Args:
         wishes: the further arguments of `degan.worker.recipe.recipe`.
 
     Raises:
-        UsageError: the line with which a run on these images would stop.
+        UsageError: the error with which a run on these images would stop.
     """
     log.show(f"inspecting the images in {data['root']}, and this machine")
-    # It loads torch, and tries the networks on this machine.
+    # A subprocess, because it loads torch to try the networks on this machine.
     words = [yaml_text.dump(data), str(workers), mode, *map(json.dumps, wishes)]
     command = [sys.executable, "-m", "degan.worker.recipe", *words]
     done = processes.run(command, environment=processes.environment_for_degan())
@@ -327,7 +329,7 @@ def _recipe(
 
 
 def write_algorithm(log: Log) -> int:
-    """Write the example of own algorithms into this folder, and print the command that trains with the first one.
+    """Write the template for custom algorithms into this folder, and print the command that trains with it.
 
     Returns:
         The exit code: 0.
@@ -342,7 +344,7 @@ def write_algorithm(log: Log) -> int:
 
 
 def _write(path: Path, text: str) -> None:
-    """Write a new file. Raises UsageError: it exists already, or cannot be written."""
+    """Write a new file. Raises UsageError if it already exists or cannot be written."""
     try:
         write_whole(path, as_called(text), may_replace=False)
     except FileExistsError:
@@ -374,7 +376,7 @@ def experiment_text(
     """The text of a commented experiment file.
 
     Args:
-        recipe: blocks of settings in the place of the usual ones.
+        recipe: blocks of settings that replace the usual ones.
         classify: a classifier instead of a GAN; for images the pretrained one.
 
     Raises:
@@ -415,7 +417,7 @@ def experiment_text(
         given_model, given_run = recipe["model"], {}
         model = recipe["model"]["name"]
     given_run |= recipe.get("run", {})
-    # A GAN has no personal model, and a task no further metrics.
+    # A GAN has no personal model, and a classifier has no additional metrics.
     of_run = {*given_run, *(TEXTS.keys() - {"personal" if block == "model" else "metrics"})}
     of_data = ["root", "download", *(OF_FOLDERS if data == "folder" else ())]
     return "\n".join(
@@ -461,10 +463,10 @@ def experiment_text(
 def _lines(
     struct: StructType, given: Mapping[str, Any], keys: Sequence[str] | None = None, indent: int = 0
 ) -> Iterator[str]:
-    """The fields of a struct as lines: a given value as a setting, a default as a comment.
+    """Yield a struct's fields as lines: a given value as a setting, and a default as a comment.
 
     Args:
-        keys: only these fields; all that have a value given, or a text, where None.
+        keys: the fields to write; None for all that have a given value or an entry in `TEXTS`.
     """
     for field in struct.fields:
         if field.name in (keys or {*given, *TEXTS}):
@@ -484,12 +486,12 @@ def _lines(
 def _default(field: Field) -> Any:
     default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
     plain = msgspec.to_builtins(default)
-    # A block stands on one line, which has no room for the keys without a value.
+    # A block is written on one line, so omit the keys without a value.
     return {key: value for key, value in plain.items() if value is not None} if isinstance(plain, dict) else plain
 
 
 def _flow(value: Any) -> str:
-    """A value as YAML on one line; JSON where the reader of experiments takes plain YAML for another value (1e3)."""
+    """Format a value as one line of YAML, or as JSON if the loader would misread the YAML (such as 1e3)."""
     text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=10_000)
     text = text.removesuffix("...\n").strip()
     # A tuple is read back as a list.
@@ -498,7 +500,7 @@ def _flow(value: Any) -> str:
 
 
 def _choices(kind: Type) -> list[str]:
-    """The words or kinds among which a field chooses; none where the field takes other values."""
+    """Return a field's allowed literals or tags; empty if it takes other values."""
     if isinstance(kind, Metadata):
         return _choices(kind.type)
     if isinstance(kind, UnionType):
@@ -514,13 +516,13 @@ def _structs(kind: Type) -> list[StructType]:
 
 
 def _listed(words: Sequence[str] | Mapping[str, Any]) -> str:
-    """`a, b or c`; the word alone where there is one."""
+    """Format words as `a, b or c`."""
     *most, last = list(words) or [""]
     return f"{', '.join(most)} or {last}" if most else last
 
 
 def _name() -> str:
-    """The present folder's name, if it can be that of an experiment."""
+    """Return the current folder's name if it is a valid experiment name, else "experiment"."""
     name = Path.cwd().name
     try:
         msgspec.convert(name, Name)

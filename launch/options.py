@@ -1,4 +1,4 @@
-"""The options of the launcher's commands. The name of a value is that of a parameter of the command's function."""
+"""The options of the launcher's commands. Each `dest` is a parameter of the command's function."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _training(parser: ArgumentParser, dry: str) -> None:
 
 
 class Unchosen(str):
-    """The default of an option, which the command may replace; a value that the user has typed is a plain `str`."""
+    """An option's default, which the command may replace. A value that the user typed is a plain `str`."""
 
 
 def new(parser: ArgumentParser) -> None:
@@ -367,5 +367,5 @@ def site_data(parser: ArgumentParser) -> None:
 
 
 def _override(key: str, text: str) -> str:
-    """The `--set` for a text, which stays one whatever it looks like."""
+    """Build the `--set` for a string, quoted so that it is never parsed as another type."""
     return f"{key}={json.dumps(text, ensure_ascii=False)}"

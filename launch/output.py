@@ -1,4 +1,4 @@
-"""The log of a launcher's command, below `--quiet` and `--log-json`; `degan.utils.logs` has the kinds of lines."""
+"""The log of a launcher command, with `--quiet` and `--log-json`. `degan.utils.logs` defines the kinds of lines."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ class Output(Log):
         self.is_quiet, self.is_json = is_quiet, is_json
 
     def progress(self, text: str) -> None:
-        """Show the progress of a worker. The worker's own log.txt has such lines, so this one does not."""
+        """Show a worker's progress on the screen only, since the worker's own log.txt already has it."""
         if not self.is_quiet:
             self._screen.handle(self._record("progress", text, {}))

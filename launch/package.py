@@ -1,4 +1,4 @@
-"""The packages of this degan as an archive: for hosts and images without it, which need what it depends on."""
+"""Archives this degan's packages, for hosts and images that have its dependencies but not degan itself."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def version() -> str:
 
 @functools.cache
 def archive() -> bytes:
-    """A tar.gz; the same files give the same bytes.
+    """Return a reproducible tar.gz of the packages.
 
-    Its folder on PYTHONPATH is a whole degan, with its version.
+    Unpacked on PYTHONPATH, it is a complete degan, including its version metadata.
     """
     buffer = io.BytesIO()
     with (
@@ -53,6 +53,6 @@ def _files() -> Iterator[tuple[str, bytes]]:
 
 
 def needed() -> list[str]:
-    """The packages that degan needs, without PyTorch's and without the extras."""
+    """Return degan's requirements, without PyTorch and the extras."""
     requirements = [line for line in importlib.metadata.requires("degan") or [] if "extra ==" not in line]
     return sorted(line for line in requirements if re.split(r"[^\w-]", line)[0] not in TORCH)

@@ -1,4 +1,4 @@
-"""The one way to run a command: `run` waits for its answer, and `start` gives a process to watch and to stop."""
+"""Subprocess helpers: `run` waits for a command's result, and `start` returns a process to watch and stop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from degan.utils.console import FIX
 ROOT = Path(__file__).resolve().parent.parent
 CHILD = ROOT / "degan" / "utils" / "die_with_parent.py"
 POLL_S = 0.05
-# A killed process ends almost at once; a longer time means a disk or driver that hangs.
+# A killed process exits almost at once; taking this long means that a disk or driver hangs.
 KILLED_S = 10.0
 TAIL_BYTES = 16 * 1024
 TAIL_LINES = 12
@@ -29,7 +29,7 @@ Child = subprocess.Popen[bytes]
 
 
 class Process(Protocol):
-    """The methods of `subprocess.Popen` that the launcher uses; see there."""
+    """The subset of `subprocess.Popen` that the launcher uses."""
 
     pid: int
 
@@ -49,14 +49,14 @@ P = TypeVar("P", bound=Process)
 
 
 class Bond(enum.Enum):
-    """The things that a child shares with this process."""
+    """How a child's lifetime and signals are tied to this process."""
 
-    # It dies with the thread that starts it, also after `kill -9` (`degan.utils.die_with_parent`); a terminal's Ctrl-C
-    # is not for it.
+    # It dies with the thread that starts it, even after `kill -9` (`degan.utils.die_with_parent`), and does not receive
+    # the terminal's Ctrl-C.
     DIES_WITH_US = enum.auto()
-    # It gets the signals of our terminal, and those that a scheduler sends to our process group.
+    # It receives the terminal's signals, and those that a scheduler sends to this process group.
     IN_OUR_GROUP = enum.auto()
-    # It has a session of its own, and may go on without us.
+    # It has its own session, and may outlive this process.
     FREE = enum.auto()
 
 
@@ -99,10 +99,10 @@ def start(
     """Start a command.
 
     Args:
-        output, errors, stdin: a file, `PIPE`, `NOWHERE`, or None for ours. By default errors go with the output.
+        output, errors, stdin: a file, `PIPE`, `NOWHERE`, or None to inherit. By default, errors go to the output.
         environment: by default that of `environment_for_degan`.
         passed: descriptors that the child gets under the same numbers.
-        folder: in which it starts.
+        folder: the working directory.
     """
     wrapper = [sys.executable, "-I", "-S", str(CHILD), str(os.getpid())] if bond is Bond.DIES_WITH_US else []
     return subprocess.Popen(
@@ -118,13 +118,13 @@ def start(
 
 
 def ignoring(numbers: Iterable[signal.Signals], command: Sequence[str]) -> list[str]:
-    """A command that begins with these signals ignored."""
+    """Wrap a command so that it starts with these signals ignored."""
     names = " ".join(number.name.removeprefix("SIG") for number in numbers)
     return ["sh", "-c", f'trap "" {names}; exec "$@"', "sh", *command]
 
 
 def words_of(option: str, text: str) -> list[str]:
-    """The words for another program in the value of an option, as a shell parts them. Raises UsageError."""
+    """Split an option's value into another program's arguments, as a shell does. Raises UsageError."""
     try:
         return shlex.split(text)
     except ValueError as error:
@@ -132,7 +132,7 @@ def words_of(option: str, text: str) -> list[str]:
 
 
 def environment_for_degan(one_thread: bool = False) -> dict[str, str]:
-    """Our environment, in which a Python finds this degan.
+    """Return a copy of the environment in which Python finds this degan.
 
     Args:
         one_thread: one OpenMP and one MKL thread, unless the user has set these.
@@ -156,13 +156,13 @@ def stop(
     grace_s: float,
     tick: Callable[[], bool] = lambda: False,
 ) -> list[P]:
-    """Send signal `number` (none where None), wait up to `grace_s`, then kill the rest.
+    """Send the signal `number`, unless it is None, wait up to `grace_s`, and then kill the remaining processes.
 
     Args:
         tick: called between two polls; True ends the wait.
 
     Returns:
-        The processes that had to be killed. All have ended, but those that even the system cannot end.
+        The processes that had to be killed. All have exited, except those that even SIGKILL cannot end.
     """
     running = [process for process in processes if process.poll() is None]
     deadline = time.monotonic() + grace_s
@@ -176,7 +176,7 @@ def stop(
     for process in running:
         kill(process)
     for process in running:
-        # It ends when its disk or driver answers again; the caller has others to stop.
+        # It exits once its disk or driver responds again; the caller has other processes to stop.
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(KILLED_S)
     return running
@@ -192,7 +192,7 @@ def wait(process: Process, timeout_s: float, tick: Callable[[], bool]) -> bool:
 
 
 def kill(process: Process) -> None:
-    """Kill a process with all processes of its session; no effect on an ended process."""
+    """Kill a process and all processes in its session; does nothing if it has exited."""
     if process.poll() is None:
         try:
             os.killpg(process.pid, signal.SIGKILL)
@@ -202,7 +202,7 @@ def kill(process: Process) -> None:
 
 
 def signal_pid(pid: int | None, number: signal.Signals) -> None:
-    """Send a signal to a process that is not a child of this one; no effect where there is none."""
+    """Send a signal to a process that is not a child of this one; does nothing if it does not exist."""
     if pid is not None:
         with contextlib.suppress(OSError):
             os.kill(pid, number)
@@ -233,16 +233,16 @@ def output_lines(file: IO[bytes]) -> list[str]:
 
 
 def failure(doing: str, code: int | None, lines: list[str], fix: str = "") -> UsageError:
-    """The error of a child that failed: its own last line where a person has to fix something, else how it ended.
+    """Build the error for a failed child: its own last line for a user error, or else how it exited.
 
     Args:
         doing: what failed, for the beginning of the error.
         code: the child's exit code.
         lines: the lines of its standard error.
-        fix: what a person can do where the child does not tell.
+        fix: what the user can do if the child gives no advice.
     """
     if code == FIX and lines:
-        # An error of custom code has its traceback below the line.
+        # An error in custom code has its traceback below that line.
         first = max((number for number, line in enumerate(lines) if line.startswith("degan: ")), default=-1)
         return UsageError("\n".join(lines[first:]).removeprefix("degan: "))
     head = "; ".join(filter(None, [f"{doing} failed ({how_it_ended(code)})", fix, "its last lines:"]))
@@ -250,7 +250,7 @@ def failure(doing: str, code: int | None, lines: list[str], fix: str = "") -> Us
 
 
 def last_lines(path: Path, count: int = TAIL_LINES, start: int = 0) -> list[str]:
-    """The last lines of a file from byte `start` on; none where it cannot be read."""
+    """Return the last lines of a file from byte `start` on; [] if it cannot be read."""
     try:
         with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -1,1 +1,1 @@
-"""A run on several hosts by ssh: an agent on each starts a Redis and the workers, which need no connection to go on."""
+"""Runs on several hosts over SSH. An agent on each host starts a Redis and the workers, which survive a disconnect."""

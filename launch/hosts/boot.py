@@ -1,11 +1,11 @@
-"""The first process on a host, which becomes the agent of the degan that is there; and the frames in which it speaks.
+"""The bootstrap process on a host, which execs the agent of that host's degan, and the protocol's framing.
 
-The launcher sends the text of this file as a word of the host's command line, so the file needs nothing but Python.
-An old Python has to read it too, to say that it is too old.
+The launcher passes this file's text on the host's command line, so it may use only the standard library. It must also
+parse on an old Python, to report that the version is too old.
 
-How it works. A login shell, and whatever it starts, may write to the agent's output at any time. So a message travels
-in frames: a line `degan:LENGTH`, and as many bytes behind it. A frame is written at once, other lines may stand between
-two frames, and an empty one ends the message. Messages to a host are lines that begin with a brace.
+A login shell, or anything that it starts, may write to the agent's output at any time. Messages are therefore sent in
+frames: a line `degan:LENGTH`, followed by that many bytes. A frame is written atomically, other lines may appear
+between frames, and an empty frame ends the message. Messages to a host are lines that begin with a brace.
 """
 
 import base64
@@ -19,14 +19,14 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-# A write of up to 4,096 bytes into a pipe is never mixed with those of others.
+# A write of up to 4,096 bytes to a pipe is atomic.
 PIECE_BYTES = 4000
 NAMES = ("config", "degan", "launch", "peers")
 OLDEST = (3, 10)
 
 
 class Message:
-    """A message on its way, for those who write to a file."""
+    """A file-like writer for one framed message."""
 
     def __init__(self, output: int) -> None:
         self.output = output
@@ -39,33 +39,33 @@ class Message:
         return len(data)
 
     def end(self) -> None:
-        """The message is whole."""
+        """Write the frame that ends the message."""
         os.write(self.output, b"\ndegan:0\n")
 
 
 def tell(output: int, **words: object) -> None:
-    """Write a message that is an object of JSON."""
+    """Write a JSON object as one message."""
     message = Message(output)
     message.write(json.dumps(words).encode())
     message.end()
 
 
 def requests() -> "Iterator[dict[str, Any]]":
-    """The messages to this host; a line for the shell before them is none."""
+    """Yield the requests to this host, skipping any line that was meant for the shell."""
     for line in sys.stdin.buffer:
         if line.startswith(b"{"):
             yield json.loads(line.decode())
 
 
 def holds_others(folder: str) -> bool:
-    """Whether imports would find other packages in a folder that have the names of degan's."""
+    """Whether a folder has unrelated packages that would shadow degan's."""
     files = [os.path.join(folder, name) for name in NAMES]
     is_degan = os.path.exists(os.path.join(folder, "launch", "hosts", "agent.py"))
     return not is_degan and any(os.path.exists(file + end) for file in files for end in (".py", "/__init__.py"))
 
 
 def unpack(folder: str) -> None:
-    """Ask for this run's degan, and unpack it whole or not at all."""
+    """Request this run's degan from the launcher, and unpack it atomically."""
     tell(1, wants=folder)
     packed = base64.b64decode(next(requests())["packages"])
     os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)
@@ -82,7 +82,7 @@ def unpack(folder: str) -> None:
 
 
 def main(packages: str) -> None:
-    """Become the agent; `packages` is the folder of a degan that the launcher brings, or empty."""
+    """Exec the agent. `packages` is the folder for a degan that the launcher supplies, or empty."""
     if sys.version_info < OLDEST:
         version = ".".join(map(str, sys.version_info[:2]))
         tell(1, error="Python " + version + " is too old for degan; name another one by --python")
@@ -95,9 +95,9 @@ def main(packages: str) -> None:
             unpack(packages)
         folders.insert(0, packages)
     os.environ["PYTHONPATH"] = os.pathsep.join(folders)
-    # It is that of another Python: this one has begun without.
+    # It belongs to another Python; this one started without it.
     os.environ.pop("PYTHONHOME", None)
-    # No folder of the host's user may stand in for degan's packages.
+    # Leave the home folder, so that its sub-folders cannot shadow degan's packages.
     os.chdir("/")
     os.execv(sys.executable, [sys.executable, "-u", "-m", "launch.hosts.agent"])
 

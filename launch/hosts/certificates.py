@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-# The largest difference between the clocks of two hosts.
+# The tolerated clock skew between two hosts.
 LEEWAY = datetime.timedelta(days=1)
 LOCAL = ("localhost", "127.0.0.1")
 
@@ -22,7 +22,7 @@ class Authority:
     Args:
         name: a readable name.
         days: how long its certificates are valid.
-        now: the beginning of that time; with a time zone.
+        now: the start of the validity period, with a time zone.
 
     Attributes:
         certificate, key: PEM.
@@ -43,7 +43,7 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes, days: int, now: datetime.datetime) -> Authority:
-        """The CA of these files (PEM), whose next certificates are valid from `now` on for so many days."""
+        """Load a CA from PEM data. Its next certificates are valid for `days` from `now`."""
         authority = cls.__new__(cls)
         authority._begin, authority.until = now - LEEWAY, now + datetime.timedelta(days=days)
         loaded = serialization.load_pem_private_key(key, None)
@@ -53,7 +53,7 @@ class Authority:
         return authority
 
     def issue(self, name: str, hosts: Sequence[str]) -> tuple[bytes, bytes]:
-        """A certificate for a client, and for a server on these hosts, and its key; PEM.
+        """Issue a certificate for a client, and for a server on these hosts. Returns it and its key as PEM.
 
         Args:
             hosts: names or addresses; a local host adds all names of this machine. Empty for a client only.
@@ -90,7 +90,7 @@ class Authority:
 
 
 def serves(certificate: bytes, host: str) -> bool:
-    """Whether a server's certificate (PEM) names a host. Raises ValueError: it is damaged, or the name is invalid."""
+    """Whether a server's PEM certificate names a host. Raises ValueError if either is invalid."""
     names = x509.load_pem_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName)
     return _general(host) in names.value
 

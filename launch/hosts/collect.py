@@ -1,11 +1,11 @@
-"""Joins the run folders of several hosts into one run: `python -m launch collect A B --out C`.
+"""Merges the run folders of several hosts into one: `python -m launch collect A B --out C`.
 
-How it works. Every host has the folders `wN` of its own workers. Each worker is taken from the folder that has its
-records; the lines of metrics.jsonl come together by step, the class counts of the shards by worker. The files that a
-run has only once come from the folder with the lowest worker, which has written them.
+Each host has the folders `wN` of its own workers. Each worker is taken from the folder that has its records. The lines
+of metrics.jsonl are merged by step, and the shards' class counts by worker. Files that exist once per run come from the
+folder with the lowest worker, which wrote them.
 
-What always holds: the folders that are read stay as they are. The new folder appears whole, by one renaming, or not at
-all. Two different records of one worker are never mixed.
+Invariants: the source folders are not modified. The new folder appears atomically, by one rename. Two different records
+of one worker are never mixed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ CHECKPOINTS, MANIFEST = "checkpoints", "manifest.json"
 
 @dataclass(frozen=True)
 class Part:
-    """A run folder, with the folders of its workers and the lines of their statistics as texts."""
+    """A source run folder, with its workers' folders and their statistics as lines of text."""
 
     run: Run
     homes: Mapping[int, Path]
@@ -67,24 +67,24 @@ class Part:
 
 
 def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
-    """`collect`: as `run`; a run that hosts still have folders of is copied from them."""
+    """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
     with places.fetched(runs, real_images, log) as folders:
         return run(folders, out, not no_checkpoints, log)
 
 
 def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_update: bool = False) -> int:
-    """Join `folders` into the new run folder `out`, and write its report.
+    """Merge `folders` into the new run folder `out`, and write its report.
 
     Args:
         has_checkpoints: whether the checkpoints are copied too.
-        is_update: `out` has an older copy of the run. Its files are replaced when the new ones are whole; what else a
-            person keeps in that folder stays.
+        is_update: whether `out` holds an older copy of the run. Its files are replaced once the new ones are complete;
+            other files in it stay.
 
     Returns:
         The exit code: 0.
 
     Raises:
-        UsageError: the folders are not of one run, or `out` cannot be written; nothing is written then.
+        UsageError: the folders belong to different runs, or `out` cannot be written. Nothing is written then.
     """
     target = expand(out, "--out")
     parts = [_read(path) for path in {Path(name).resolve(): Path(name) for name in folders}.values()]
@@ -100,7 +100,7 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
         _fill(temporary, parts, chosen, has_checkpoints)
         for name in (LOG, EVENTS):
             if is_update and (place / name).is_file():
-                # The launcher that has followed the run goes on with its own files.
+                # The launcher that followed the run keeps its own log and events.
                 shutil.copyfile(place / name, temporary / name)
         joined = read_run(temporary)
         joined.folder = target
@@ -120,7 +120,7 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
     return 0
 
 
-# --- what is there -----------------------------------------------------------------------------------
+# --- reading the sources -----------------------------------------------------------------------------
 
 
 def _read(folder: Path) -> Part:
@@ -138,7 +138,7 @@ def _texts(path: Path) -> list[str]:
 
 
 def _check_target(target: Path, parts: Sequence[Part]) -> None:
-    """Refuse a folder that has content, and one inside a folder that is read."""
+    """Refuse a target that is not empty, or is inside a source folder."""
     for part in parts:
         if part.folder.resolve() in target.resolve().parents:
             raise UsageError(f"--out {target} is inside {part.folder}; choose a folder outside")
@@ -175,7 +175,7 @@ def _digests(part: Part) -> set[str]:
 
 
 def _choose(parts: Sequence[Part]) -> dict[int, Part]:
-    """The folder from which each worker is taken: the one with most lines, if all others have the beginning of these.
+    """Choose each worker's source: the folder with the most lines, of which all other copies must be prefixes.
 
     Raises:
         UsageError: two folders have different records of one worker.
@@ -195,7 +195,7 @@ def _choose(parts: Sequence[Part]) -> dict[int, Part]:
 
 
 def _progress(part: Part, number: int) -> tuple[int, int]:
-    """The lines of a worker, and its newest checkpoint, which may be later than its last line."""
+    """Return a worker's line count and its latest checkpoint, which may be later than its last line."""
     folder = part.homes[number] / CHECKPOINTS
     steps = [int(path.name) for path in folder.glob("[0-9]*") if path.name.isdecimal()]
     return len(part.stats[number]), max(steps, default=0)
@@ -205,7 +205,7 @@ def _progress(part: Part, number: int) -> tuple[int, int]:
 
 
 def _fill(target: Path, parts: Sequence[Part], chosen: Mapping[int, Part], has_checkpoints: bool) -> None:
-    # By the lowest worker of each; a folder that gives no worker has nothing that another has not.
+    # Ordered by their lowest worker. A folder that contributes no worker has nothing unique.
     sources = list({id(part): part for part in chosen.values()}.values()) or list(parts)
     for number, part in chosen.items():
         _copy_worker(part.homes[number], target / f"w{number}", has_checkpoints)
@@ -230,7 +230,7 @@ def _fill(target: Path, parts: Sequence[Part], chosen: Mapping[int, Part], has_c
 
 
 def _copy_first(candidates: Sequence[Path], target: Path) -> None:
-    """Copy the first of these files that exists; no effect where none does or the target is there."""
+    """Copy the first of these files that exists, unless the target already exists."""
     first = next((path for path in candidates if path.is_file()), None)
     if first is not None and not target.exists():
         shutil.copy2(first, target)
@@ -239,7 +239,7 @@ def _copy_first(candidates: Sequence[Path], target: Path) -> None:
 def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
-        # The process of the `pid` file runs on another folder.
+        # Skip `pid`: its process is working in the source folder.
         if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (has_checkpoints or path.name not in OWN):
             _copy(path, target / path.name)
     _end_with_a_line(target / STATS)
@@ -248,7 +248,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     (target / CHECKPOINTS).mkdir()
     for source in sorted((home / CHECKPOINTS).iterdir()):
         copied = target / CHECKPOINTS / source.name
-        # A worker that trains on removes its old checkpoints.
+        # A worker that is still training may delete its old checkpoints.
         with contextlib.suppress(FileNotFoundError):
             _copy(source, copied)
         if copied.is_dir() and not _is_whole(copied):
@@ -256,7 +256,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a file, or a folder with its content; hidden files are half-written ones."""
+    """Copy a file or a folder recursively, skipping hidden files, which are partly written."""
     if source.name.startswith("."):
         return
     if source.is_dir():
@@ -273,7 +273,7 @@ def _is_whole(checkpoint: Path) -> bool:
 
 
 def _end_with_a_line(path: Path) -> None:
-    """Remove the half line at the end of a file that a worker was writing while it was copied."""
+    """Remove the partial last line of a file that a worker was writing during the copy."""
     if path.is_file():
         data = path.read_bytes()
         begun = data[data.rfind(b"\n") + 1 :]
@@ -282,10 +282,10 @@ def _end_with_a_line(path: Path) -> None:
 
 
 def _metrics(parts: Sequence[Part], chosen: Mapping[int, Part]) -> list[str]:
-    """The lines of all workers by step; each worker's from its own folder, in their order there.
+    """Merge all workers' metric lines by step, taking each worker's lines from its chosen folder.
 
-    A worker that went back to a checkpoint wrote a step twice, and the later line counts: so the order of one worker's
-    lines is kept.
+    A worker that resumed from a checkpoint wrote some steps twice, and the later line counts. The order of each
+    worker's lines is therefore preserved.
     """
     by_worker: dict[int | None, dict[int, list[tuple[int, str]]]] = {}
     for at, part in enumerate(parts):
@@ -303,7 +303,7 @@ def _metrics(parts: Sequence[Part], chosen: Mapping[int, Part]) -> list[str]:
 
 
 def _shards(sources: Sequence[Part], chosen: Mapping[int, Part]) -> dict[str, Any]:
-    """The class counts of all workers; with a split of the hosts' own data each host knows its own workers' alone."""
+    """Merge the class counts of all workers. With the split `own`, each host knows only its own workers' counts."""
     known = [part.run.shards for part in sources if part.run.shards is not None]
     if not known:
         return {}
@@ -316,7 +316,7 @@ def _shards(sources: Sequence[Part], chosen: Mapping[int, Part]) -> dict[str, An
 
 
 def _write_log(path: Path, sources: Sequence[Part], chosen: Mapping[int, Part]) -> None:
-    """The launchers' logs, and a line for each folder that was joined."""
+    """Concatenate the launchers' logs, and add a line for each merged folder."""
     logs = [part.folder / path.name for part in sources]
     text = "".join(log.read_text(encoding="utf-8", errors="replace") for log in logs if log.is_file())
     for part in sources:
@@ -325,11 +325,11 @@ def _write_log(path: Path, sources: Sequence[Part], chosen: Mapping[int, Part]) 
     path.write_text(text, encoding="utf-8", errors="replace")
 
 
-# --- what a person reads -----------------------------------------------------------------------------
+# --- the summary -------------------------------------------------------------------------------------
 
 
 def _summary(joined: Run, chosen: Mapping[int, Part]) -> list[str]:
-    """A line for each worker: its step, its folder, and whether the worker goes on."""
+    """Return a line for each worker: its step, its folder, and whether it is still running."""
     planned, lines = joined.planned_steps, []
     for number, part in chosen.items():
         step = joined.workers[number].step if number in joined.workers else None
@@ -345,7 +345,7 @@ def _summary(joined: Run, chosen: Mapping[int, Part]) -> list[str]:
 
 
 def _unreadable(parts: Sequence[Part]) -> list[str]:
-    """Lines that the new metrics.jsonl does not have. The other files are copied with all of their lines."""
+    """Report the unreadable lines that the new metrics.jsonl omits. All other files are copied completely."""
     return [
         f"{part.folder / METRICS}: {many(part.run.unreadable[METRICS], 'line')} could not be read and not taken"
         for part in parts

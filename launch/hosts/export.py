@@ -1,4 +1,4 @@
-"""Which files of a run folder leave their host, by the table of `degan.storage.runs.outgoing`, and their record."""
+"""Selects the files of a run folder that may leave their host (`degan.storage.runs.outgoing`), and records them."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 
 
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
-    """The files and folders that are sent, and the real images that stay; all relative to `folder`.
+    """Return the files and folders to send, and the withheld real images, all relative to `folder`.
 
-    A worker's lone and personal models, the files of the script that has trained them, and its keys always stay.
+    A worker's lone and personal models, the files of the script that trained them, and its keys are never sent.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
@@ -38,14 +38,14 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
 
 
 def _has_own_data(folder: Path) -> bool:
-    """Whether the run has the split `own`; also true where its settings do not tell."""
+    """Whether the run has the split `own`; also true if its settings are unreadable."""
     with contextlib.suppress(OSError, UsageError, ValueError, KeyError, TypeError):
         return bool(parse((folder / SETTINGS).read_text(encoding="utf-8"))["data"]["split"]["kind"] == "own")
     return True
 
 
 def record(folder: Path, names: Sequence[Path]) -> None:
-    """Add the files to the record of the first worker that keeps one. Raises OSError: they must not be sent."""
+    """Add the files to the first worker's audit log, if any. If this raises OSError, they must not be sent."""
     path = min(folder.glob(f"w*/{SENT}"), default=None)
     if path is None:
         return

@@ -1,7 +1,7 @@
-"""The workers on their hosts, as the launcher's table and supervisor need them: states, signals, and their files here.
+"""Remote workers as the launcher's table and supervisor see them: states, signals, and local copies of their files.
 
-A thread for each host asks its agent once a second, and appends the new lines of the small files to a copy of the run
-folder. A connection that breaks is opened again; the workers need none.
+One thread per host polls its agent once a second, and appends the new lines of the small files to a local copy of the
+run folder. A broken connection is reopened; the workers do not depend on it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LAST_LOOK_S = 30.0
 
 
 class HostWorker(Worker):
-    """A worker on a host, with the folder `there` of its run; `pid` is its process there."""
+    """A worker on a host. `there` is the run's folder on that host, and `pid` is the remote process."""
 
     def __init__(self, number: int, host: Host, there: str, folder: Path, words: Sequence[str]) -> None:
         self.number, self.folder, self.log = number, folder, folder / LOG
@@ -46,26 +46,26 @@ class HostWorker(Worker):
 
     @property
     def code(self) -> int | None:
-        """The exit code; -n for signal n; None while it runs, as of the last look."""
+        """The exit code as of the last poll; -n for signal n; None while it runs."""
         return self._code
 
     @property
     def live_pid(self) -> int | None:
-        """Its process on the host, once it listens to signals."""
+        """Its pid on the host, once it has installed its signal handlers."""
         return self.pid
 
     @property
     def adopted_pid(self) -> int | None:
-        """The process of a worker that was restarted by hand after its end."""
-        # With FIX the worker may have been refused because of another process, which is not of this run.
+        """The pid of a worker that was restarted by hand after it exited."""
+        # With FIX, the worker may have been refused because of another process, which does not belong to this run.
         return self.pid if self.code not in (None, FIX) else None
 
     def last_lines(self) -> list[str]:
-        """Its last words on its host, which have the reason of its end; before that, the end of its log."""
+        """Return its last console output on the host, which says why it exited; before that, the end of its log."""
         return self._said or super().last_lines()
 
     def note(self, state: dict[str, Any]) -> None:
-        """Take over what the agent has seen."""
+        """Update from the state that the agent reported."""
         self.pid, self._said = state["pid"], state["said"]
         self._code = state["code"]
 
@@ -89,12 +89,12 @@ class HostFleet(AnyFleet[HostWorker]):
         ]
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start polling the hosts."""
         for _, thread in self._threads:
             thread.start()
 
     def close(self) -> None:
-        """End the watching, after a last look. No thread writes to the run folder after this."""
+        """Stop polling, after one last poll. No thread writes to the run folder afterwards."""
         self._ending.set()
         deadline = time.monotonic() + LAST_LOOK_S
         for host, thread in self._threads:
@@ -113,7 +113,7 @@ class HostFleet(AnyFleet[HostWorker]):
         return left
 
     def _send(self, workers: Sequence[HostWorker], number: signal.Signals) -> None:
-        """Signal all at once: those of a host that is gone take a while."""
+        """Signal the workers in parallel, because an unreachable host takes a while to fail."""
         if workers:
             with ThreadPoolExecutor(len(workers)) as pool:
                 list(pool.map(lambda worker: worker.send(number), workers))
@@ -121,7 +121,7 @@ class HostFleet(AnyFleet[HostWorker]):
     def _watch(self, host: Host) -> None:
         mine = [worker for worker in self.workers if worker.host is host]
         folder, numbers = mine[0].there, [worker.number for worker in mine]
-        # Of each file that is here: which one it is there, and its bytes. A character may have several.
+        # For each local copy: the remote file's inode, and the number of bytes (not characters) copied.
         known: dict[str, tuple[int, int]] = {}
         news: dict[str, dict[str, Any]] = {}
         is_lost = has_redis_ended = False
@@ -153,7 +153,7 @@ class HostFleet(AnyFleet[HostWorker]):
                 return
 
     def _write(self, name: str, data: bytes, is_new: bool) -> None:
-        """Add lines to a file of the run folder, or replace it. The hosts have them, too, so a failure ends nothing."""
+        """Append to or replace a file of the run folder. A failure is not fatal: the hosts have the originals."""
         try:
             if is_new:
                 write_whole(self._run / name, data)

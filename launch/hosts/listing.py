@@ -1,4 +1,4 @@
-"""The hosts of `--hosts`: a list, or a file as people write it, also from a spreadsheet."""
+"""Parses `--hosts`: a comma-separated list, or a file, which may come from a spreadsheet."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from launch import processes
 from launch.hosts.ssh import Host
 
 LARGEST_LIST_BYTES = 1_000_000
-# Between the words of a line; elsewhere a comma may belong to a path.
+# A separator between the words of a line; elsewhere a comma may be part of a path.
 _SEPARATOR = re.compile(r"[,;](?=\s|$|(?:address|python)=)", re.IGNORECASE)
 _TARGET = re.compile(r"(?:ssh://)?(?!-)[\w.@:%+~\[\]\\-]+")
 # Characters around the values in a row of a spreadsheet.
@@ -22,13 +22,13 @@ _TITLES = ("host", "hosts", "hostname", "hostnames")
 
 
 def hosts_of(given: str, python: str, ssh: str, brings_code: bool = False) -> list[Host]:
-    """The hosts of `--hosts`: a list, or a file with such a list in one line, or with a line for each worker.
+    """Parse `--hosts`: a list, or a file with either such a list on one line or one line per worker.
 
-    A line is a target of ssh, and may have `address=` and `python=` behind it: where the other hosts reach its Redis,
-    and the interpreter. `brings_code` is as of `Host`.
+    A line is an SSH target, optionally followed by `address=` (where the other hosts reach its Redis) and `python=`
+    (the interpreter). For `brings_code`, see `Host`.
 
     Raises:
-        UsageError: the file cannot be read, or a line is none.
+        UsageError: the file cannot be read, or a line is invalid.
     """
     by_target: dict[str, Host] = {}
     hosts = []
@@ -65,8 +65,8 @@ def _address(text: str, where: str) -> tuple[str, int]:
 
 
 def _lines_of_hosts(given: str) -> list[tuple[int, str]]:
-    """The texts that name a host each, with the numbers of their lines. Raises UsageError."""
-    # A list may be longer than any name of a file; `os.path.isfile` bears that.
+    """Return the entry of each host with its line number. Raises UsageError."""
+    # A list may be longer than the longest file name; `os.path.isfile` tolerates that.
     if not os.path.isfile(given):
         return [(number, one) for number, one in enumerate(re.split("[,;]", given), 1) if one.strip()]
     lines = text.read(Path(given), f"--hosts {given}", LARGEST_LIST_BYTES).replace('"', "").split("\n")

@@ -1,4 +1,4 @@
-"""The nodes of a run on hosts: their addresses, their secrets, the redis.conf of each, and the rights of its users."""
+"""The Redis nodes of a multi-host run: their addresses, secrets, redis.conf and ACL users."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from degan.utils.atomic import PRIVATE, write_whole
 CONF, USERS = "redis.conf", "users.acl"
 CA_KEY = "ca.key"
 PUBLIC = (CA, CERTIFICATE, CONF)
-# Of every Redis of a run. Nothing is kept on disk: the workers' checkpoints do. A full Redis must refuse, never forget.
+# For every Redis of a run. Nothing is persisted, because the workers have checkpoints. A full Redis must refuse writes,
+# never evict keys.
 SETTINGS = ('save ""', "appendonly no", "maxmemory-policy noeviction", "client-output-buffer-limit normal 64mb 32mb 5")
-# All Redis commands of a worker; SELECT as well where its URL has a database. A test trains with only these. By INFO a
-# worker that starts sees whether the node has the memory that the run needs.
+# All Redis commands that a worker needs, plus SELECT if its URL has a database. A test trains with only these. A
+# starting worker uses INFO to check that the node has enough memory.
 COMMANDS = (
     *("ping", "info", "get", "set", "mget", "del", "expire", "hset", "hmget", "hdel"),
     *("xadd", "xread", "xrange", "xrevrange", "xtrim", "watch", "unwatch", "multi", "exec"),
@@ -32,8 +33,8 @@ class Node:
     """The address of a worker's Redis.
 
     Attributes:
-        database: the number of the database; mostly 0.
-        socket: a unix socket beside the port, for the node's own worker; empty for none.
+        database: the database number; usually 0.
+        socket: a Unix socket in addition to the port, for the node's own worker; empty for none.
     """
 
     host: str
@@ -43,7 +44,7 @@ class Node:
 
     @property
     def place(self) -> tuple[str, int]:
-        """The key by which two workers share a Redis."""
+        """Equal for workers that share a Redis."""
         return self.host, self.port
 
     @property
@@ -58,7 +59,7 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
     """Each worker's node.
 
     Args:
-        hosts: a host, or host:port, for each worker, in the place of those in `peers`.
+        hosts: a host or host:port for each worker, replacing those in `peers`.
 
     Raises:
         UsageError: a worker has no host that the others can reach.
@@ -88,19 +89,19 @@ def _node(url: str, where: str) -> Node:
 
 
 def new_password() -> str:
-    """A password for the nodes of a run, which needs no quotes in a URL."""
+    """Generate a URL-safe password for the nodes of a run."""
     return secrets.token_urlsafe(24)
 
 
 def write_secrets(folder: Path, files: Mapping[str, str | bytes]) -> None:
-    """Write new files, in their order, into a folder; only its owner can read a new folder. Raises OSError."""
+    """Write new files into a folder, in order. A new folder is readable only by its owner. Raises OSError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in files.items():
         write_whole(folder / name, content, mode=0o644 if name in PUBLIC else PRIVATE, may_replace=False)
 
 
 def users(run: str, nodes: Sequence[Node], place: tuple[str, int], passwords: Sequence[str]) -> str:
-    """The users.acl of the node at a place: its workers may write their own keys, all workers may read.
+    """Return the users.acl of the node at `place`: its workers may write their own keys, and all workers may read.
 
     Args:
         passwords: the workers' passwords; only their hashes are written.
@@ -116,12 +117,12 @@ def users(run: str, nodes: Sequence[Node], place: tuple[str, int], passwords: Se
 
 
 def key_rules(run: str, worker: int | None) -> list[str]:
-    """The ACL rules by which a user reads all keys of a run, and writes those of this worker, if any."""
+    """Return the ACL rules for reading all keys of a run, and for writing those of `worker`, if given."""
     return [*([] if worker is None else [f"%RW~degan:{run}:{worker}:*"]), f"%R~degan:{run}:*"]
 
 
 def plain_conf(port: int, password: str) -> str:
-    """The redis.conf of a node with one password, which all users of its host could read on a command line.
+    """Return the redis.conf of a node with one password, which a command line would expose to the host's users.
 
     Without `bind` it listens at all addresses, IPv6 included, in every version of Redis.
     """

@@ -1,4 +1,4 @@
-"""The hosts of a run of `launch hosts`, as its folder here remembers them while they have folders of it."""
+"""`hosts.json`: the hosts that still have folders of a `launch hosts` run, recorded in the local run folder."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = {"folder", "address", "python", "ssh", "packages", "workers"}
 
 
 def write(run: Path, hosts: Sequence[Host], folders: Mapping[str, str]) -> None:
-    """Note the hosts, one for each worker, with the folder of the run on each, by target."""
+    """Record the hosts, given one per worker, and the run's folder on each, by target."""
     by_target = {
         host.target: {
             "folder": folders[host.target],
@@ -46,7 +46,7 @@ def _read(run: Path) -> dict[str, Any]:
 
 
 def folders_of(run: Path) -> dict[str, str]:
-    """The folder of the run on each host, by target; none where no host has one. Raises UsageError."""
+    """Return the run's folder on each host, by target; empty if no host has one. Raises UsageError."""
     return {target: str(place["folder"]) for target, place in _read(run).items()}
 
 
@@ -60,10 +60,10 @@ def _hosts_of(run: Path) -> Iterator[tuple[Host, str, list[int]]]:
 
 
 def ask_to_stop(run: Path) -> bool:
-    """Ask the workers of a host, who tell all others, to end together and to save; False where none is on a host.
+    """Ask one host's workers, which inform all others, to save and stop together. False if no worker is running.
 
     Raises:
-        UsageError: a host cannot be reached, or the file of the hosts cannot be used.
+        UsageError: a host is unreachable, or `hosts.json` is invalid.
     """
     for host, folder, workers in _hosts_of(run):
         words = {"folder": folder, "signal_number": int(signal.SIGUSR2)}
@@ -76,7 +76,7 @@ def ask_to_stop(run: Path) -> bool:
 
 
 def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
-    """Copy the run folder in a host's `folder`, and say what stays there. Raises UsageError."""
+    """Copy the run folder from a host's `folder`, and log what stays there. Raises UsageError."""
     host.fetch(f"{folder}/run", target)
     if kept := host.kept_images:
         files = ", ".join(kept[:MOST_NAMED]) + (f" and {len(kept) - MOST_NAMED} more" if kept[MOST_NAMED:] else "")
@@ -85,13 +85,13 @@ def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
 
 @contextlib.contextmanager
 def fetched(runs: Sequence[str], real_images: bool, log: Log) -> Iterator[list[str]]:
-    """The folders to join: in the place of a run that hosts have folders of, copies of these.
+    """Yield the folders to merge, replacing each run that has folders on hosts by temporary copies of those.
 
     Args:
-        real_images: as `Host.gives_real_images`.
+        real_images: see `Host.gives_real_images`.
 
     Raises:
-        UsageError: a host cannot be reached, or the file of the hosts cannot be used.
+        UsageError: a host is unreachable, or `hosts.json` is invalid.
     """
     copies = Path(tempfile.mkdtemp(prefix="degan-"))
     try:

@@ -1,9 +1,8 @@
-"""The address of each host at which all hosts reach its Redis; or the reason why there is none, before a worker starts.
+"""Finds, before any worker starts, an address for each host's Redis that all hosts can reach, or explains why not.
 
-How it works. Every host asks every Redis of the run, with its password, for a small answer and for a large one. A host
-without a given address has several that may do: its name in the list, the address at which ssh has reached it, and the
-one from which its own connections reach the other hosts, where it is this machine. The first one that serves all is its
-address.
+Every host sends every Redis of the run a small and a large authenticated request. A host without an explicit address
+has several candidates: its name in the list, the address at which SSH reached it and, if it is this machine, the source
+address of its connections to the other hosts. The first one that works for all hosts is used.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from launch.hosts.ssh import Host
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
-# More than a packet of any network.
+# Larger than any network's MTU.
 LARGE_BYTES = 20_000
 HERE = ("localhost", "127.", "::1")
 
 
 def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[], bool] = lambda: False) -> list[T]:
-    """Do something with all hosts at once; once `is_over`, no answer is awaited any more, which raises LostError."""
+    """Call `do` for all hosts in parallel. Once `is_over` is true, the connections are cut, which raises LostError."""
     with ThreadPoolExecutor(len(hosts)) as pool:
         asked = [pool.submit(do, host) for host in hosts]
         while wait(asked, processes.POLL_S).not_done:
@@ -39,7 +38,7 @@ def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[],
 
 
 def reach(address: str, port: int, password: str) -> dict[str, Any]:
-    """The problem of this host with a Redis, by its key in `CAUSES`; empty where it answers."""
+    """Probe a Redis from this host, and return the problem as a key of `CAUSES`; empty if it responds."""
     return {"problem": _problem(address, port, password)}
 
 
@@ -63,11 +62,11 @@ def _problem(address: str, port: int, password: str) -> str:
         return "no way"
 
 
-# --- here -----------------------------------------------------------------------------------------
+# --- on the launcher ------------------------------------------------------------------------------
 
 ADDRESS = "give the address that the hosts use: a line `{target} address=ADDRESS` in the file of --hosts"
 PORT = "open a port there for all hosts, and name it: a line `{target} address=ADDRESS:PORT` in the file of --hosts"
-# In the order of how far a message comes.
+# Ordered by how far a message gets.
 CAUSES = {
     "unknown": ("the name is not found there", ADDRESS),
     "refused": ("connection refused, by another machine or a firewall", PORT),
@@ -85,10 +84,10 @@ def address_of(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port
     """The address at which all hosts reach the Redis of a host.
 
     Args:
-        facts: as of `agent.describe`, by target.
+        facts: the results of `agent.describe`, by target.
 
     Raises:
-        UsageError: there is none; with the cause and the fix.
+        UsageError: there is none; the message has the cause and the fix.
     """
 
     def problem_of(one: Host, address: str) -> str:
@@ -115,5 +114,5 @@ def _candidates(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any]) -> 
     addresses = [host.address, facts[host.target]["reached_at"]]
     if all(address.startswith(HERE) for address in addresses if address):
         addresses += [facts[other.target]["reached_from"] for other in hosts if other is not host]
-    # An address with "%" is that of one network card of one host.
+    # An address with "%" is link-local, and valid on only one host.
     return list(dict.fromkeys(address for address in addresses if address and "%" not in address))

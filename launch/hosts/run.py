@@ -1,11 +1,11 @@
-"""One run on several hosts from start to end: agents, a Redis and the workers on each, the table here, one folder.
+"""A complete multi-host run: agents, a Redis and workers on each host, a local table, and one merged folder.
 
-    connect to all hosts and compare their versions -> a Redis on each, which all of them reach
-    -> the settings with all URLs, and the workers -> watch -> copy the run folders and join them
+    connect to all hosts and compare their versions -> start a Redis on each, and check that all can reach it
+    -> send the settings with all URLs, and start the workers -> watch -> copy and merge the run folders
 
-What always holds: however it ends, no Redis and no worker of the run is left on a host that can be reached. The folder
-on a host is removed when the whole run was copied, except for what was not: real images, personal models and a
-script's own files. A run that was stopped keeps it, and resumes there.
+Invariants: however the run ends, none of its servers or workers is left running on a reachable host. A host's folder is
+removed once the whole run has been copied, except for what is not copied: real images, personal models and a script's
+own files. A stopped run keeps its folders, and resumes there.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ LEAST_FREE_BYTES = 400_000_000
 
 @dataclass(frozen=True)
 class HostsPlan:
-    """A checked run: worker N runs on `hosts[N]`, which may be there several times."""
+    """A validated run. Worker N runs on `hosts[N]`; a host may appear several times."""
 
     experiment: degan.settings.Experiment
     out: Path
@@ -63,7 +63,7 @@ class HostsPlan:
 
     @property
     def tasks(self) -> list[Task]:
-        """All workers, with what will run."""
+        """Each worker's host, Redis and command."""
         there = f"~/.degan/{self.experiment.name}-..."
         words = f"--config {there}/{SETTINGS} --out {there}/run"
         return [
@@ -78,7 +78,7 @@ class HostsPlan:
 
     @property
     def go_on(self) -> str:
-        """The command with which a person resumes the run."""
+        """The command that resumes the run."""
         return shlex.join(["python", "-m", "launch", "hosts", str(self.out), *self.options, "--resume"])
 
 
@@ -96,7 +96,7 @@ def command(
     log: Output,
     real_images: bool = False,
 ) -> int:
-    """`hosts`; the options are as of `hosts_of` and `make`, and `real_images` as `Host.gives_real_images`."""
+    """The `hosts` command. See `hosts_of`, `make` and `Host.gives_real_images` for the options."""
     named = hosts_of(hosts, python, ssh, sync)
     for host in named:
         host.gives_real_images = real_images
@@ -121,7 +121,7 @@ def make(
     code: str | None = None,
     options: Sequence[str] = (),
 ) -> HostsPlan:
-    """Check a run; no host is asked. Raises UsageError."""
+    """Validate a run without contacting any host. Raises UsageError."""
     experiment = experiment_of(file, len(hosts), overrides, code)
     script.check_steps(experiment)
     folder = run_folder(out, experiment.name)
@@ -135,7 +135,7 @@ def make(
 
 
 def run(plan: HostsPlan, log: Output) -> int:
-    """Run to the end; returns the exit code, as of `launch local`.
+    """Run to the end, and return the same exit code as `launch local`.
 
     Raises:
         UsageError: a host cannot take part; nothing is left running.
@@ -143,7 +143,7 @@ def run(plan: HostsPlan, log: Output) -> int:
     hosts = list({id(host): host for host in plan.hosts}.values())
     folders, workers = dict[str, str](), list[HostWorker]()
     with Interrupts() as interrupts:
-        # A run that could not begin leaves no folder, neither here nor on the hosts.
+        # A run that fails to start leaves no folder, either locally or on the hosts.
         is_done, is_new = not plan.resume, not plan.out.exists()
         try:
             facts = _check(hosts, log, interrupts)
@@ -185,8 +185,8 @@ def _watch(plan: HostsPlan, workers: Sequence[HostWorker], interrupts: Interrupt
 def _conclude(
     plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: Board, ending: Ending, log: Log
 ) -> bool:
-    """Copy the run, and log its end; returns whether the hosts need its folders no more."""
-    # Workers that have ended before their first line left nothing to copy. A run that was stopped goes on there.
+    """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
+    # Workers that exited before their first line left nothing to copy. A stopped run needs its folders to resume.
     is_done = not plan.resume
 
     def gather() -> None:
@@ -214,7 +214,7 @@ def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> Non
 
 
 def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str, dict[str, Any]]:
-    """The facts of each host, by target. Raises LostError, UsageError: a host does not fit."""
+    """Return each host's information, by target. Raises LostError, or UsageError for an unsuitable host."""
     facts, mine = {}, importlib.metadata.version("degan")
     answers = on_all(hosts, lambda host: host.ask("describe"), lambda: interrupts.count > 0)
     for host, answer in zip(hosts, answers, strict=True):
@@ -231,7 +231,7 @@ def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str,
 
 
 def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) -> None:
-    """Make the folders of the run; those on the hosts are noted by target, also in the run folder, and found again."""
+    """Create or find the run's folders, and record those on the hosts in `folders` and in the local run folder."""
     known = places.folders_of(plan.out) if plan.resume else {}
     if plan.resume and known.keys() != {host.target for host in hosts}:
         raise UsageError(f"the run in {plan.out} was on {', '.join(known)}; give the same --hosts")
@@ -249,8 +249,8 @@ def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) ->
 
 
 def _start_redis(hosts: Sequence[Host], facts: Mapping[str, Any], folders: Mapping[str, str]) -> dict[str, str]:
-    """Start a Redis on each host; returns their URLs, by target. Raises UsageError: a host does not reach another."""
-    # Each has a password of its own: another Redis at the same address is not taken for it.
+    """Start a Redis on each host, and return the URLs by target. Raises UsageError if a host cannot reach another."""
+    # Each has its own password, so that another Redis at the same address is not mistaken for it.
     passwords = {host.target: new_password() for host in hosts}
 
     def start(host: Host) -> int:
@@ -275,7 +275,7 @@ def _start(
     )
     write_whole(plan.out / SETTINGS, without_passwords(settings))
     for name in (METRICS, f"w*/{STATS}", f"w*/{LOG}", f"w*/{EVENTS}"):
-        # The hosts have these, and they come again.
+        # The hosts have these files, and will send them again.
         for path in plan.out.glob(name):
             path.unlink()
     own = code_option.parcel(plan.code, plan.experiment)
@@ -294,10 +294,10 @@ def _start(
 
 
 def _gather(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], log: Log) -> bool:
-    """Copy the run folders of all hosts, and put the joined run in the place of the copy that was followed.
+    """Copy all hosts' run folders, and replace the live local copy by the merged run.
 
     Returns:
-        Whether all is here; else the error is logged.
+        Whether everything was copied; if not, the error is logged.
     """
     place = plan.out.resolve()
     parts = [place.with_name(f".{place.name}.{number}") for number in range(len(hosts))]

@@ -1,8 +1,7 @@
 """`python -m launch secure`: certificates, users, passwords and a run key for an experiment's hosts, in one folder.
 
-Each worker's subfolder holds the secrets of its host. No other host has them, except the run key, which all hosts
-share. An intruder on one host therefore has the rights of that worker, and the run key. The CA's own key stays on the
-machine that made it.
+Each worker's subfolder holds its host's secrets. Only the run key is shared with other hosts, so an intruder on one
+host gets that worker's permissions and the run key. The CA's private key stays on the machine that created it.
 """
 
 from __future__ import annotations
@@ -29,13 +28,13 @@ MAX_DAYS = 3650
 
 
 def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
-    """Write all files and log the host of each.
+    """Write all files, and log which host gets each.
 
     Args:
         file: the experiment.
         out: the folder, which must not have secrets yet.
         days: how long the certificates are valid.
-        hosts: `a,b,c`, in the place of those in the experiment's `peers`; empty for these.
+        hosts: `a,b,c` to replace the hosts in the experiment's `peers`; empty to keep them.
 
     Raises:
         UsageError: there are no hosts, or the folder already has secrets.
@@ -79,7 +78,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
 
 
 def _leads(places: Sequence[nodes.Node], worker: int) -> bool:
-    """Whether a worker is the first of the workers that share its Redis: its folder has that server's files."""
+    """Whether a worker is the first of those that share its Redis, so that its folder gets the server's files."""
     return places[worker].place not in [node.place for node in places[:worker]]
 
 

@@ -1,4 +1,4 @@
-"""A host and its agent, over the system's ssh: its configuration, agent and known hosts count as in a terminal."""
+"""A host and its agent, reached with the system's ssh, so the user's configuration, keys and known hosts apply."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from launch import package, processes
 from launch.hosts import boot
 
 OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=15", "-o", "ConnectTimeout=15")
-# Every shell reads this word alike, also tcsh and fish: it has no quote, no backslash and no "!" in it.
+# Every shell, including tcsh and fish, parses this the same way: it has no quote, backslash or "!".
 RUN_TEXT = "import sys;exec(bytes.fromhex(sys.argv[1]))"
 FRAME = re.compile(rb"degan:([0-9]+)\n")
-# A host may load Python from a slow disk; an answer may have megabytes for a slow line.
+# A host may load Python from a slow disk, and a response may be megabytes over a slow link.
 START_S, ANSWER_S = 90.0, 600.0
-# The time that ssh has to end when its output has ended.
+# How long ssh gets to exit after its output has closed.
 END_S = 5.0
-# The exit code of ssh where there was no connection; else it is that of the command.
+# ssh's exit code for a failed connection; otherwise it returns the command's.
 SSH_FAILED = 255
 SILENT = "it exited without output; does its ~/.bashrc end the shell, or send the output elsewhere?"
 FIXES = {
@@ -42,14 +42,14 @@ FIXES = {
 
 
 class LostError(Exception):
-    """The connection has ended; what was started on the host goes on."""
+    """The connection has ended. Processes started on the host keep running."""
 
 
 def _harmless(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """The files and folders of an archive, as this user's own; symbolic links and devices are left out.
+    """Yield an archive's files and folders, owned by this user. Symbolic links and devices are skipped.
 
     Raises:
-        tarfile.TarError: a name leads out of the archive's folder.
+        tarfile.TarError: a path escapes the archive's folder.
     """
     for member in archive:
         if not (member.isfile() or member.isdir() or member.islnk()):
@@ -69,15 +69,15 @@ class Host:
 
     Attributes:
         target: as given to ssh: a name, user@name, or ssh://user@name:port.
-        address: by which the other hosts reach this one; an IPv6 address without brackets.
-        python: the interpreter there that has degan.
-        ssh: the command.
-        has_address: whether a person gave the address; else `launch.hosts.reach` may find a better one.
-        port: of its Redis; 0 for any free one.
-        brings_code: whether this machine's degan is used there instead of an installed one.
-        packages: the folder on the host with that degan, once it is there.
+        address: where the other hosts reach this one; an IPv6 address has no brackets.
+        python: the remote interpreter that has degan.
+        ssh: the SSH command.
+        has_address: whether the user gave the address; otherwise `launch.hosts.reach` may find a better one.
+        port: the port of its Redis; 0 for any free one.
+        brings_code: whether this machine's degan is copied there, instead of using an installed one.
+        packages: the remote folder of that copy, once it exists.
         gives_real_images: whether `fetch` copies real images of the host's own data too.
-        kept_images: the files with such images that the newest `fetch` has left on the host.
+        kept_images: the files with such images that the last `fetch` left on the host.
     """
 
     target: str
@@ -96,11 +96,11 @@ class Host:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def ask(self, do: str, **words: Any) -> dict[str, Any]:
-        """A request to the agent, which is started where there is none.
+        """Send a request to the agent, starting it if necessary, and return the response.
 
         Raises:
             LostError: there is no connection.
-            UsageError: the agent could not do this.
+            UsageError: the request failed on the host.
         """
         with self._lock:
             self._tell(do=do, **words)
@@ -117,12 +117,12 @@ class Host:
                 packed: Any = SimpleNamespace(read=lambda size: next(pieces, b""))
                 try:
                     with tarfile.open(fileobj=packed, mode="r|") as archive:
-                        # Python has its own filter from 3.10.12 and 3.11.4 on, and warns where none is set.
+                        # Python has a built-in filter since 3.10.12 and 3.11.4, and warns if none is set.
                         archive.extraction_filter = getattr(tarfile, "data_filter", None)
                         archive.extractall(target, _harmless(archive))
                 except (OSError, tarfile.TarError) as error:
                     problem = UsageError(f"{self.target}: {error}")
-                # An archive ends before its message. Then the agent tells what went wrong there.
+                # Drain the rest of the message after the archive. The agent's response, with any error, follows.
                 deque(pieces, maxlen=0)
                 self.kept_images = list(self._answer(ANSWER_S).get("kept", []))
         except (LostError, UsageError) as error:
@@ -131,7 +131,7 @@ class Host:
             raise UsageError(f"cannot copy {folder} from {problem}")
 
     def cut(self) -> None:
-        """End the connection now, under a request that waits for its answer, too."""
+        """Kill the connection, even while a request is waiting for its response."""
         if (agent := self._agent) is not None:
             processes.kill(agent)
 
@@ -144,12 +144,12 @@ class Host:
 
     @property
     def interpreter(self) -> str:
-        """The words of a shell on the host that begin a command of degan."""
+        """The shell prefix for running a degan command on the host."""
         return (f"env PYTHONPATH={shlex.quote(self.packages)} " if self.packages else "") + self._python
 
     @property
     def _python(self) -> str:
-        # A shell knows its home folder only outside of quotes.
+        # A shell expands ~ only outside quotes.
         home = "~/" if self.python.startswith("~/") else ""
         return home + shlex.quote(self.python.removeprefix(home))
 
@@ -180,7 +180,7 @@ class Host:
             environment=os.environ,
             stdin=processes.PIPE,
         )
-        # A ~/.bashrc may become another shell, which forgets the command, and reads one here.
+        # A ~/.bashrc may exec another shell, which drops the command and reads one from stdin instead.
         self._write(command)
         answer = self._answer(START_S)
         if "wants" in answer:
@@ -219,7 +219,7 @@ class Host:
         return answer
 
     def _pieces(self) -> Iterator[bytes]:
-        """The parts of the next message; other lines are words of the host. Raises LostError."""
+        """Yield the frames of the next message, and remember other lines as the host's output. Raises LostError."""
         assert self._agent is not None and self._agent.stdout is not None
         while line := self._agent.stdout.readline():
             if frame := FRAME.fullmatch(line):
@@ -231,7 +231,7 @@ class Host:
         raise LostError(f"{self.target}: {self._why()}")
 
     def _why(self) -> str:
-        """Close the ended connection; returns its last words."""
+        """Close the ended connection, and return the reason from its last output."""
         assert self._agent is not None and self._errors is not None
         agent, errors, self._agent = self._agent, self._errors, None
         for pipe in filter(None, (agent.stdin, agent.stdout)):
@@ -241,14 +241,14 @@ class Host:
         errors.seek(0)
         lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._strange)
         errors.close()
-        # A shell may have more to say after the line about our command.
+        # A shell may print more after the line about this command.
         ours = [line for line in lines if self.python.removeprefix("~") in line or "Error: " in line]
         why = (ours or lines or [SILENT])[-1].strip()
         is_of_ssh = agent.returncode == SSH_FAILED
         if not is_of_ssh and any(words in why for words in ("No module named", "not found", "No such file")):
             why = f"{self.python} has no degan there ({why}); install it, or name another --python"
         if "JSONDecodeError" in why:
-            # An agent of before the frames takes the line for a shell for a request.
+            # An agent that predates the framing mistakes the line for the shell for a request.
             why = f"{self.python} has an older degan there; install {package.version()}, as here"
         fixes = [fix.format(target=self.target) for words, fix in FIXES.items() if is_of_ssh and words in why]
         return "; ".join([why, *fixes])

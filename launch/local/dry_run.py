@@ -1,4 +1,4 @@
-"""`--dry-run` of a run on this machine: the checks of the data and the networks that the run begins with."""
+"""`--dry-run` of a local run: the same checks of the data and networks with which the run starts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def check_data(experiment: Experiment, code: str | None, commands: Commands, log
         run: the folder of the run that would be resumed.
 
     Raises:
-        UsageError: the line with which the run would stop.
+        UsageError: the error with which the run would stop.
     """
     if experiment.is_script:
         log.show("data and networks: not checked, because only the running script has them")

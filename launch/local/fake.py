@@ -1,8 +1,8 @@
-"""fakeredis' TCP server as a process: `python -m launch.local.fake PORT`, the last choice where there is no Redis.
+"""fakeredis's TCP server as a process, `python -m launch.local.fake PORT`: the last resort without a real Redis.
 
-fakeredis executes the commands, but the loop that serves a connection is ours. Its own loop passes a payload on line by
-line, in time that grows with the square of the size, and fails on a reply that does not fit the socket's buffer. Ours
-answers commands only: it pushes nothing, so there is no pub/sub.
+fakeredis executes the commands, but this module replaces its connection loop. The original forwards a payload line by
+line, in quadratic time, and fails on a reply that exceeds the socket's buffer. The replacement only answers commands
+and pushes nothing, so there is no pub/sub.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def make(port: int) -> socketserver.TCPServer:
         request_queue_size = 128
 
         def server_close(self) -> None:
-            # It joins the threads, which wait for their clients.
+            # The base method joins the threads, which are blocked on their clients.
             for connection in list(connections):
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
@@ -51,7 +51,7 @@ def make(port: int) -> socketserver.TCPServer:
     server = Server(("127.0.0.1", port), server_type="redis", server_version=(7, 0))
 
     class Handler(server.RequestHandlerClass):  # type: ignore[name-defined,misc]
-        # Else the replies of a pipeline wait 40 ms for an acknowledgement.
+        # Otherwise the replies of a pipeline wait 40 ms for an acknowledgement.
         disable_nagle_algorithm = True
 
         def handle(self) -> None:
@@ -63,7 +63,7 @@ def make(port: int) -> socketserver.TCPServer:
                     for piece in _pieces(self.rfile):
                         self.current_client.get_socket().sendall(piece)
                         self._reply()
-                except Exception as error:  # As Redis after a protocol error: report it, and close the connection.
+                except Exception as error:  # Like Redis after a protocol error: report it, and close the connection.
                     self.writer.dump(error)
 
         def _reply(self) -> None:
@@ -79,7 +79,7 @@ def make(port: int) -> socketserver.TCPServer:
 
 
 def _pieces(stream: BinaryIO) -> Iterator[bytes]:
-    """A client's bytes, line by line, and each bulk string in one piece with its length. Raises ValueError."""
+    """Yield a client's bytes line by line, with each bulk string joined to its length line. Raises ValueError."""
     while line := stream.readline():
         if line.startswith(b"$"):
             size = int(line[1:])
@@ -91,7 +91,7 @@ def _pieces(stream: BinaryIO) -> Iterator[bytes]:
 
 @contextlib.contextmanager
 def serving() -> Iterator[int]:
-    """A server in a thread of this process, which ends with the context; gives its port."""
+    """Run a server in a thread for the duration of the context, and yield its port."""
     server = make(0)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
     thread.start()

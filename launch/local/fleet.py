@@ -1,4 +1,4 @@
-"""The run's worker processes: their start, state and signals; with the workers restarted by hand."""
+"""Starts, tracks and signals the run's worker processes, including those restarted by hand."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Worker:
 
     def __init__(self, plan: Plan, number: int, folder: Path) -> None:
         self.number, self.folder, self.log = number, folder, folder / LOG
-        # Before the start: a worker that begins to train makes a new file, which begins with its earlier lines.
+        # Open it before the start: a starting worker creates a new file, which begins with its earlier lines.
         self.stats = Tail(folder / STATS)
         self.by_hand = plan.by_hand(number)
         with open(self.log, "ab") as log:
@@ -43,19 +43,19 @@ class Worker:
 
     @property
     def live_pid(self) -> int | None:
-        """The process in the file `pid` of this worker: the launcher's child, or one restarted by hand."""
+        """The pid in this worker's `pid` file: the launcher's child, or a process restarted by hand."""
         return holder(self.folder / "pid")
 
     @property
     def adopted_pid(self) -> int | None:
-        """The process of a worker that was restarted by hand after the launcher's child had ended."""
-        # With FIX the child may have been refused because of another process, which is not of this run.
+        """The pid of a worker that was restarted by hand after the launcher's child exited."""
+        # With FIX, the child may have been refused because of another process, which does not belong to this run.
         pid = self.live_pid if self.code not in (None, FIX) else None
-        # The process of a worker that has ended may go on with others.
+        # A finished worker's process may still be running other workers.
         return pid if pid != self.process.pid else None
 
     def state(self, seen: bool) -> str:
-        """starting, training, finished, alone or died; `seen`: whether the worker has reported a step."""
+        """Return starting, training, finished, alone or died. `seen` is whether the worker has reported a step."""
         if self.code is None:
             return "training" if seen else "starting"
         if self.code == 0:
@@ -65,7 +65,7 @@ class Worker:
         return "alone" if self.code == ISOLATED else "died"
 
     def stage(self) -> str:
-        """The last line of the log, without its date: what the worker does before its first step."""
+        """Return the last log line without its date, which shows what the worker is doing before its first step."""
         lines = processes.last_lines(self.log, count=1, start=self._log_start)
         return undated(lines[0]).removeprefix("starting: ") if lines else ""
 
@@ -78,7 +78,7 @@ W_co = TypeVar("W_co", bound=Worker, covariant=True)
 
 
 class AnyFleet(abc.ABC, Generic[W_co]):
-    """All workers of a run, here or on hosts."""
+    """All workers of a run, local or remote."""
 
     def __init__(self, workers: Sequence[W_co] = ()) -> None:
         self.workers = workers
@@ -91,7 +91,7 @@ class AnyFleet(abc.ABC, Generic[W_co]):
 
     @property
     def adopted(self) -> list[W_co]:
-        """The running workers that were restarted by hand after their end."""
+        """The running workers that were restarted by hand after they exited."""
         return [worker for worker in self.workers if worker.adopted_pid is not None]
 
     def newly_ended(self) -> list[W_co]:
@@ -101,10 +101,10 @@ class AnyFleet(abc.ABC, Generic[W_co]):
         return ended
 
     def stop_together(self, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
-        """Ask all workers to agree on a last step, save and end; kill those that have not after `grace_s`.
+        """Ask all workers to agree on a last step, save and exit; kill those still running after `grace_s`.
 
-        The signal would end a worker without a signal handler, and the others would wait for its answer. So while
-        any worker is still starting, each worker is asked to save and end by itself.
+        The signal would kill a worker that has no handler yet, and the others would wait for it. While any worker is
+        still starting, each is therefore asked to save and exit on its own.
 
         Returns:
             The workers that had to be killed.
@@ -113,7 +113,7 @@ class AnyFleet(abc.ABC, Generic[W_co]):
         return self._stop(signal.SIGUSR2 if together else signal.SIGTERM, grace_s, tick)
 
     def terminate(self, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
-        """Ask each worker to end by itself; kill those that have not after `grace_s`.
+        """Ask each worker to exit on its own; kill those still running after `grace_s`.
 
         Returns:
             The workers that had to be killed.
@@ -122,7 +122,7 @@ class AnyFleet(abc.ABC, Generic[W_co]):
 
     @abc.abstractmethod
     def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
-        """Send a signal to all workers, and kill those that still run after `grace_s`; returns these."""
+        """Signal all workers, then kill and return those still running after `grace_s`."""
 
 
 class Fleet(AnyFleet[Worker]):
@@ -133,7 +133,7 @@ class Fleet(AnyFleet[Worker]):
         self._plan, self._folder, self._starter = plan, folder, starter_of(plan)
 
     def prepare(self, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        """Begin to prepare the data for all workers; for the caller, the process ends when that is done."""
+        """Start preparing the data for all workers, and return a process that ends when that is done."""
         return self._starter.prepare(self._folder.settings, output, errors)
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""The run folder: created, filled, and restored when the start fails, so that nothing half-written is left."""
+"""Creates and fills the run folder, and rolls it back if the start fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from degan.utils.atomic import write_whole
 
 
 class RunFolder:
-    """The run folder with the name that a person gave."""
+    """The run folder, under the path that the user gave."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -49,13 +49,13 @@ class RunFolder:
         return self.path / name
 
     def write(self, name: str, text: str) -> Path:
-        """Write a file whole or not at all."""
+        """Write a file atomically."""
         path = self.track(name)
         write_whole(path, text)
         return path
 
     def track(self, name: str) -> Path:
-        """Remember the present content of file `name`, for `discard`."""
+        """Remember the current content of the file `name`, for `discard`."""
         path = self.path / name
         if path not in self._before:
             self._before[path] = path.read_bytes() if path.is_file() else None

@@ -1,5 +1,4 @@
-"""The client of a fork server: asks for processes, and follows them until their end; see
-`degan.worker.process.fork_server`."""
+"""The client of the fork server (`degan.worker.process.fork_server`): requests processes, and tracks their exits."""
 
 from __future__ import annotations
 
@@ -16,27 +15,27 @@ from launch import processes
 
 
 class Call(NamedTuple):
-    """A call of a worker: the words after its command, and the file for its output."""
+    """One worker's invocation: its command-line arguments, and the file for its output."""
 
     words: list[str]
     log: Path
 
 
 class Client:
-    """One end of a connection to a fork server; for one thread.
+    """A connection to a fork server. Not thread-safe.
 
     Args:
-        connection: the end, which is closed with this client.
+        connection: closed together with this client.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        # By the number in the messages; the first one is the preparation of the data.
+        # Indexed by the ID in the messages; the first one is the data preparation.
         self._forked = [Forked(self)]
         self.preparation = self._forked[0]
 
     def ask(self, groups: Sequence[Sequence[Call]]) -> list[Forked]:
-        """Ask for a process for each group of calls; returns one for each call, whose pid comes later.
+        """Request one process per group of calls. Returns a handle for each call, whose pid arrives later.
 
         Raises:
             OSError: the server has ended.
@@ -50,13 +49,13 @@ class Client:
         return self._forked[first:]
 
     def receive(self, timeout_s: float = 0.0) -> None:
-        """Read all messages that are there; wait for the first one up to the timeout."""
+        """Read all pending messages, waiting up to the timeout for the first one."""
         try:
             while self._connection.poll(timeout_s):
                 message = json.loads(self._connection.recv_bytes())
                 forked = self._forked[message["id"]]
                 forked.pid = message.get("pid", forked.pid)
-                # Of a worker that is a thread, the server tells the end of its process too.
+                # For a worker that is a thread, the server also reports its process's exit; keep the first code.
                 forked.returncode = message.get("code") if forked.returncode is None else forked.returncode
                 timeout_s = 0.0
         except (EOFError, OSError):
@@ -70,9 +69,9 @@ class Client:
 
 
 class Forked:
-    """A call in a process of the fork server, with the methods of `processes.Process`.
+    """A call that runs in a forked process, with the methods of `processes.Process`.
 
-    Several calls may share a process and its pid; each has an exit code of its own.
+    Several calls may share a process and its pid; each has its own exit code.
     """
 
     def __init__(self, client: Client) -> None:

@@ -1,4 +1,4 @@
-"""The page at the end of a run or a sweep. It may take long or fail; the runs are whole without it."""
+"""Writes the report page after a run or sweep. This may be slow or fail, without affecting the results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from launch.interrupts import Interrupted, raising
 
 
 def report(folder: Path, log: Log) -> None:
-    """Write and log the report of a run, if the run has results; and then its verdict."""
+    """Write the report of a run that has results, and log its path and the verdict."""
     results = [folder / METRICS, *folder.glob(f"w*/{STATS}")]
     if any(file.is_file() and file.stat().st_size for file in results):
         why = _attempt(lambda: run_page.write_report(folder), log)
@@ -23,7 +23,7 @@ def report(folder: Path, log: Log) -> None:
 
 
 def verdict(folder: Path, log: Log) -> None:
-    """Log the verdicts on the model that a run has ended with, if its workers have any."""
+    """Log the workers' verdicts on the run's final model, if there are any."""
     verdicts = read_verdicts(worker_folders(folder))
     if not verdicts:
         return
@@ -41,7 +41,7 @@ def compare(folders: Sequence[Path], page: Path, log: Log) -> None:
 
 
 def _attempt(write: Callable[[], object], log: Log) -> str:
-    """Write a page; returns why that has failed, or ""."""
+    """Write a page, and return the reason if that fails; else ""."""
     try:
         with raising():
             write()

@@ -23,17 +23,17 @@ from launch import processes
 from launch.local import servers
 
 MISSING = object()
-# After `kill -9` of a launcher its workers take a moment to end.
+# After `kill -9` of a launcher, its workers take a moment to exit.
 DYING_S = 5.0
 
 
 @dataclass(frozen=True)
 class Commands:
-    """The command lines with which the launcher calls the packages below; tests replace them by stand-ins.
+    """The commands with which the launcher starts its subprocesses; tests replace them by fakes.
 
-    Arguments are appended. `worker`: the worker's number, `--config FILE --out DIR` and, for a resumed run,
-    `--resume latest`. `forks`: a descriptor and `--config FILE`. `prepare`: `--config FILE`. `launch`: a command of the
-    launcher and its words.
+    Arguments are appended. `worker` gets the worker's number, `--config FILE --out DIR` and, for a resumed run,
+    `--resume latest`. `forks` gets a descriptor and `--config FILE`; `prepare` gets `--config FILE`; `launch` gets a
+    launcher command and its arguments.
     """
 
     worker: tuple[str, ...] = (sys.executable, "-m", "degan.worker")
@@ -44,7 +44,7 @@ class Commands:
 
 
 class Task(NamedTuple):
-    """One worker of a plan: its number, its host, the place of its Redis, and its command."""
+    """One worker of a plan: its number, host, Redis address and command."""
 
     worker: int
     host: str
@@ -53,7 +53,7 @@ class Task(NamedTuple):
 
 
 def listed(tasks: Sequence[Task]) -> str:
-    """A plan as lines for a person."""
+    """Format a plan as a table."""
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
     return "\n".join("  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows)
@@ -61,7 +61,7 @@ def listed(tasks: Sequence[Task]) -> str:
 
 @dataclass(frozen=True)
 class Limits:
-    """The launcher's longest waits, and the period of its plain lines."""
+    """The launcher's timeouts, and the interval of its plain progress lines."""
 
     prepare_s: float = 3600.0
     together_s: float = 60.0
@@ -100,7 +100,7 @@ class Plan:
     def settings_at(self, urls: list[str]) -> Experiment:
         """The settings of the run with its servers' URLs, one for each worker."""
         peers = [urls[number // self.per_process % len(urls)] for number in range(self.workers)]
-        # These servers are local to this machine, and have no users.
+        # These servers are local to this machine, and have no ACL users.
         return degan.settings.changed(self.experiment, peers=peers, security={})
 
     @property
@@ -111,21 +111,21 @@ class Plan:
 
     @property
     def code_words(self) -> list[str]:
-        """The option that gives a person's own code to the packages below."""
+        """The option that passes the user's code to the subprocesses."""
         return code_option.words(self.code)
 
     def worker_words(self, number: int, resume: bool) -> list[str]:
-        """The words after the command of worker `number`."""
+        """Return the command-line arguments of worker `number`."""
         files = ["--config", str(self.out / SETTINGS), "--out", str(self.out)]
         return [str(number), *files, *self.code_words, *(["--resume", "latest"] if resume else [])]
 
     def by_hand(self, number: int) -> str:
-        """The command with which a person restarts worker `number`."""
+        """Return the command that restarts worker `number` by hand."""
         return shlex.join([*self.commands.worker, *self.worker_words(number, resume=True)])
 
     @property
     def tasks(self) -> list[Task]:
-        """All workers, with what will run."""
+        """Each worker's host, Redis and command."""
         where = f"{self.program.kind}, {'a free port' if self.port is None else f'port {self.port} and the next ones'}"
         command = " ".join(("python", *self.commands.worker[1:]))
         return [
@@ -135,13 +135,13 @@ class Plan:
 
     @property
     def go_on(self) -> str:
-        """The command with which a person resumes the run."""
+        """The command that resumes the run."""
         out = str(self.out)
         return shlex.join(["python", "-m", "launch", "local", out, "--out", out, *self.options, "--resume", "latest"])
 
 
 def experiment_of(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:
-    """The settings of a run; the arguments are as of `make`. Raises UsageError."""
+    """Load a run's settings; see `make` for the arguments. Raises UsageError."""
     file = degan.settings.file_for(file, os.environ, code)
     more = [f"peers={workers}"] if workers is not None else []
     experiment = degan.settings.load(file, [*overrides, *more], code=code)
@@ -178,10 +178,10 @@ def make(
         overrides: `a.b=c`, as given to `--set`.
         bus: "auto" or one of `servers.KINDS`.
         port: the first server's port; None for any free ones.
-        resume: go on with the run in `out`.
+        resume: whether to resume the run in `out`.
         isolated: each worker loads the libraries and the data itself.
-        per_process: number of workers that are threads of one process; None for a process each.
-        code: a file of own networks and data.
+        per_process: how many workers run as threads of one process; None for one process each.
+        code: a file with custom networks and data.
 
     Raises:
         UsageError: one line with the error and its fix.
@@ -191,7 +191,7 @@ def make(
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
     if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
-        # Until the script says how many passes it wants.
+        # Keep the stored number of steps until the script sets its number of passes.
         experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)
     check_folder(folder, experiment, resume)
     if experiment.is_script and per_process is not None:
@@ -224,7 +224,7 @@ def make(
 
 def _check_processes(isolated: bool, per_process: int | None) -> bool:
     """Check the options of the workers' processes; returns whether each worker loads everything itself."""
-    # Other systems' libraries do not bear a fork.
+    # On other systems, the libraries are not fork-safe.
     is_linux = sys.platform.startswith("linux")
     if per_process is not None:
         if per_process < 1:
@@ -239,7 +239,7 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
 
 
 def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
-    """Refuse a folder in which a worker runs, and one that does not fit to `resume`. Raises UsageError."""
+    """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
     _check_workers(folder)
     try:
         holds_run = (folder / SETTINGS).exists()
@@ -257,7 +257,7 @@ def check_new(folder: Path, option: str) -> None:
     """Refuse a folder with files that a new run would replace, or mix with its own.
 
     Args:
-        option: goes on with a run.
+        option: the option that resumes a run, for the message.
 
     Raises:
         UsageError: names the first such file.
@@ -281,7 +281,7 @@ def _check_workers(folder: Path) -> None:
 
 
 def check_agreement(before: Experiment, now: Experiment, folder: Path) -> None:
-    """Refuse to resume with other settings; `run.steps` alone may be raised.
+    """Refuse to resume with different settings. Only `run.steps` may be raised.
 
     Raises:
         UsageError: names the first key that differs, with both values.

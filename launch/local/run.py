@@ -31,7 +31,7 @@ from launch.status.progress import Board
 def command(
     servers: str, resume: str | None, is_dry: bool, log: Output, command_line: list[str], **options: Any
 ) -> int:
-    """`local`; the other options are those of `launch.local.plan.make`."""
+    """The `local` command. The other options are those of `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
@@ -41,17 +41,17 @@ def command(
 
 
 def run(plan: Plan, log: Output, command_line: list[str]) -> int:
-    """Start the run, watch the run, and log how it ended; nothing that was started is left running.
+    """Start the run, watch it, and log how it ended. No started process is left running.
 
     Args:
-        command_line: the words that the person typed, for the record.
+        command_line: the command that the user typed, for the record.
 
     Returns:
-        The exit code: 0, the failed worker's, 3 where a worker ended alone, 1 where a worker had died, 128 + n after
-        signal n.
+        The exit code: 0, the failed worker's, 3 if a worker ended without its peers, 1 if a worker died, or 128 + n
+        after signal n.
 
     Raises:
-        UsageError: the run could not be started, or another start holds its folder; the folder is as it was before.
+        UsageError: the run could not start, or another launcher has locked its folder. The folder is unchanged.
     """
     with lock.held(plan.out, log.warn):
         # Another run may have ended there since the plan was made.
@@ -74,7 +74,7 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
                 raise
             board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
-                # The others would wait for ever for a site that their secure sum needs.
+                # With a secure sum, the others would wait forever for the failed site.
                 goes_on = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
                 ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, goes_on).run()
         except Interrupted as interrupted:
@@ -151,7 +151,7 @@ def _prepare(plan: Plan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: 
 
 
 def _log_new(output: IO[bytes], said: int, log: Log) -> int:
-    """Log the whole lines from byte `said` on; returns the byte for the next call."""
+    """Log the complete lines from byte `said` on, and return the offset for the next call."""
     data = processes.read_output(output, said)
     whole = data[: data.rfind(b"\n") + 1]
     for text in whole.decode("utf-8", "replace").splitlines():
@@ -160,7 +160,7 @@ def _log_new(output: IO[bytes], said: int, log: Log) -> int:
 
 
 def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) -> None:
-    """Show each recorded warning once, with the workers that have given it."""
+    """Show each recorded warning once, with the workers that issued it."""
     found: dict[str, list[str]] = {}
     for worker in workers:
         for text in events.warnings_of(folder / f"w{worker}"):
@@ -180,7 +180,7 @@ def conclude(
     report: Callable[[], None],
     code: str | None = None,
 ) -> None:
-    """Log the summary, the report, the next command, and last the workers that ended alone, and the error.
+    """Log the summary, the report and the next command, followed by the isolated workers and the error.
 
     Args:
         go_on: the command that resumes the run.

@@ -1,6 +1,6 @@
-"""Two ways to start a run's workers: as forks of one process that has loaded all they need, or each by its command.
+"""Two ways to start a run's workers: as forks of one preloaded process, or each with its own command.
 
-Both prepare the data first. Both give processes with the same methods, so that the fleet knows no difference.
+Both prepare the data first, and return processes with the same interface, so the fleet need not distinguish them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from launch import processes
 from launch.local.forks import Call, Client, Forked
 from launch.local.plan import Plan
 
-# A fork takes some milliseconds; a longer time means a machine that swaps.
+# A fork takes milliseconds; taking this long means that the machine is swapping.
 FORK_S = 60.0
 
 
@@ -26,7 +26,7 @@ class Starter(Protocol):
     """Starts the workers of a run."""
 
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        """Begin to prepare the data for all workers; for its caller, the process ends when that is done.
+        """Start preparing the data for all workers, and return a process that ends when that is done.
 
         Args:
             settings: the experiment file of the run.
@@ -40,7 +40,7 @@ class Starter(Protocol):
         """
 
     def close(self) -> None:
-        """Kill everything that was started and still runs; may be called again."""
+        """Kill every started process that is still running. Idempotent."""
 
 
 def starter_of(plan: Plan) -> Starter:
@@ -71,7 +71,7 @@ class Isolated:
 
 
 def _environment_of(plan: Plan) -> dict[str, str]:
-    """The environment of a worker. A script has its share of the cores, and a single one all, as without degan."""
+    """Return a worker's environment. Scripts share the cores; a single one gets all, as it would without degan."""
     settings = plan.experiment
     environment = processes.environment_for_degan(one_thread=not settings.is_script)
     if settings.is_script and (count := settings.workers * settings.script.ranks) > 1:
@@ -81,7 +81,7 @@ def _environment_of(plan: Plan) -> dict[str, str]:
 
 
 class Forks:
-    """All workers are forks of one server, which prepares the data before."""
+    """All workers are forks of one server, which first prepares the data."""
 
     def __init__(self, plan: Plan) -> None:
         self._command, self._code_words = plan.commands.forks, plan.code_words
@@ -89,7 +89,7 @@ class Forks:
         self._started: Sequence[processes.Process] = ()
 
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        # The server goes on after the preparation, and its caller closes the file then.
+        # Duplicate the descriptor: the caller closes the file after the preparation, but the server keeps running.
         self._errors = self._closing.enter_context(open(os.dup(errors.fileno()), "rb"))  # noqa: SIM115
         ours, theirs = Pipe()
         self._client = self._closing.enter_context(contextlib.closing(Client(ours)))
@@ -106,7 +106,7 @@ class Forks:
             started = self._client.ask(groups)
         except OSError:
             raise self._failure(deadline) from None
-        # The server tells the processes in their order.
+        # The server reports the processes in order, so wait for the last one.
         last = started[-1]
         while not last.pid:
             if last.returncode is not None or time.monotonic() > deadline:
@@ -116,7 +116,7 @@ class Forks:
         return started
 
     def _failure(self, deadline: float) -> UsageError:
-        """The error of a server that has closed its connection, or does not answer; the server has ended on return."""
+        """Build the error for a server that disconnected or does not respond. The server has exited on return."""
         if not processes.wait(self._server, deadline - time.monotonic(), lambda: False):
             return UsageError(f"forking the workers took longer than {FORK_S:.0f} s; --isolated avoids forking")
         lines = processes.output_lines(self._errors)
@@ -127,7 +127,7 @@ class Forks:
 
 
 class Preparation:
-    """The preparation by a fork server as a process: it has ended when the server is ready, or has ended itself."""
+    """Presents the fork server's data preparation as a process, which ends when the server is ready or exits."""
 
     def __init__(self, server: processes.Child, told: Forked) -> None:
         self._server, self._told = server, told

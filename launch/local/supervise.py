@@ -1,15 +1,13 @@
-"""Watches a running fleet until its end: deaths, failures, Ctrl-C, and workers restarted by hand.
+"""Watches a running fleet until it ends: crashes, errors, Ctrl-C, and workers restarted by hand.
 
-The events and their effects:
-
-| what happens | the others | exit code |
+| event | the other workers | exit code |
 | --- | --- | --- |
-| every worker exits 0 | | 0 |
-| a worker exits by itself with an error | are stopped at once | the worker's |
-| the same in a run of a script | go on | the worker's |
-| a worker has lost all of its peers and ends alone (3) | go on, if there are any | 3 |
-| a worker is killed by a signal (a dead machine) | go on; it may be restarted by hand | 1 |
-| Ctrl-C, SIGTERM or a closed terminal | agree on a step, save, end | 128 + the signal |
+| every worker exits with 0 | | 0 |
+| a worker exits with an error | are stopped at once | the worker's |
+| the same, in a run of a script | continue | the worker's |
+| a worker loses all its peers and exits with 3 | continue, if there are any | 3 |
+| a worker is killed by a signal (a dead machine) | continue; it may be restarted by hand | 1 |
+| Ctrl-C, SIGTERM or a closed terminal | agree on a step, save and exit | 128 + the signal |
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from launch.local.plan import Limits
 from launch.local.servers import Servers
 
 POLL_S = 0.1
-# The exit codes of a worker that is asked to stop before it has its signal handlers.
+# The exit codes of a worker that is asked to stop before it has installed its signal handlers.
 NOT_LISTENING = (-signal.SIGTERM, -signal.SIGUSR2)
 
 
@@ -41,7 +39,7 @@ class Ending:
 
 
 class Supervisor:
-    """Makes all decisions; `run` returns when none of the run's workers is left."""
+    """Reacts to the fleet's events. `run` returns when none of the run's workers is left."""
 
     def __init__(
         self,
@@ -53,9 +51,9 @@ class Supervisor:
         update: Callable[[], None],
         goes_on: bool = False,
     ) -> None:
-        """`update` is called several times a second, for the display. A fleet on hosts has no `servers` here.
+        """`update` is called several times a second, to refresh the display.
 
-        With `goes_on` a worker's error ends no other worker.
+        `servers` is None for a fleet on remote hosts. With `goes_on`, a worker's error does not stop the others.
         """
         self._fleet, self._servers, self._interrupts = fleet, servers, interrupts
         self._log, self._limits, self._update = log, limits, update
@@ -79,7 +77,7 @@ class Supervisor:
                 elif worker.code:
                     failed.append(worker)
             if failed:
-                # Of several failures, an error that a person can fix (2) explains more than its consequences (1).
+                # Among several failures, an error that the user can fix (2) explains more than its consequences (1).
                 return self._stop_others(min(failed, key=lambda worker: (worker.code != FIX, worker.number)))
             if self._interrupts.count:
                 return self._stop_together()
@@ -186,7 +184,7 @@ class Supervisor:
         return Ending(self._interrupts.exit_code)
 
     def _log_left(self) -> None:
-        """Log the workers restarted by hand: a person's processes, which are asked to stop but never killed."""
+        """Log the workers restarted by hand. They are the user's processes, so they are signalled but never killed."""
         for worker in self._fleet.adopted:
             self._log.log(
                 f"worker {worker.number} (pid {worker.adopted_pid}), restarted by hand, still runs; its "
