@@ -39,7 +39,7 @@ class StoredArray(NamedTuple):
         size = math.prod(shape) * self.dtype.itemsize
         content = stream.read(size)
         if len(content) < size:
-            raise ValueError("it is cut off")
+            raise ValueError("it is truncated")
         return np.frombuffer(content, self.dtype).astype(self.dtype.newbyteorder("=")).reshape(shape)
 
 

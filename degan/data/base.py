@@ -137,7 +137,8 @@ class Source(ABC):
         if self.data_digest and digest and self.data_digest != digest:
             raise DataError(
                 f"data.root: the images have changed since the start (digest {digest} then, {self.data_digest} now), "
-                "and a test image may have been trained on; start a new run, and leave the folder alone meanwhile"
+                "so a test image may have been trained on; start a new run, and do not change the folder while it "
+                "runs"
             )
 
 

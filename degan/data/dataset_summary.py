@@ -24,11 +24,11 @@ UNREADABLE = "DICOM or NIfTI file that cannot be read"
 # The reasons that the user did not ask for, each with its fix. Masks count only if they were guessed.
 LOSSES = {
     UNDECLARED: "map their labels to classes, or to null, with data.label_map",
-    OUTSIDE: "sort them into classes, or name them in data.exclude; data.label_column: none takes them all",
-    UNLISTED: "add them to the label list, or name them in data.exclude",
-    NO_PART: "give them a part, name them in data.exclude, or set data.part_column: none",
+    OUTSIDE: "sort them into class folders, or list them in data.exclude; data.label_column: none uses them all",
+    UNLISTED: "add them to the label list, or list them in data.exclude",
+    NO_PART: "assign them to a part, list them in data.exclude, or set data.part_column: none",
     MASK: "confirm or correct that guess with data.masks",
-    UNREADABLE: "replace them, or name them in data.exclude",
+    UNREADABLE: "replace them, or list them in data.exclude",
 }
 
 

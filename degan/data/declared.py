@@ -18,7 +18,7 @@ from degan.settings.schema.data import Data
 
 DROPPED = "image of a label that data.label_map leaves out"
 UNUSED_PLANE = "data.plane is not applied here: no file states its orientation"
-UNUSED_WINDOW = "data.window is not applied here: all images have 8 bits, and are taken as they are"
+UNUSED_WINDOW = "data.window is not applied here: all images have 8 bits, and are used unchanged"
 
 
 @dataclass(frozen=True)

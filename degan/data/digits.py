@@ -46,4 +46,4 @@ def _file() -> Path:
         file = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
         if file.is_file():
             return file
-    raise DataError("data.name=digits comes with scikit-learn; pip install 'degan[demo]'")
+    raise DataError("data.name=digits needs scikit-learn; pip install 'degan[demo]'")

@@ -67,8 +67,8 @@ def femnist(data: Data) -> DataSet:
     if both and trained != tested:
         # LEAF splits either each writer's samples, or the writers. Parts from two different runs may overlap.
         raise DataError(
-            f"femnist: {len(both):,} writers are in both train and test of {shown(root)}, and others in "
-            "one of them, so these are not of one run of LEAF's preprocess.sh; delete both and run it again"
+            f"femnist: {len(both):,} writers are in both train and test of {shown(root)}, but others are in only one, "
+            "so the parts come from different runs of LEAF's preprocess.sh; delete both and run it again"
         )
 
     def read(part: Part) -> ImageSource:
@@ -106,7 +106,7 @@ def _cached(folder: Path) -> Callable[[str], np.ndarray]:
             write_whole(cache, lambda temporary: save_tensors(temporary, tensors, {"state": state}))
             return safe_open(cache, framework="np").get_tensor
         except (OSError, SafetensorError) as error:
-            raise CacheError(f"cannot write {cache} ({error}); set DEGAN_CACHE to a folder with room") from None
+            raise CacheError(f"cannot write {cache} ({error}); set DEGAN_CACHE to a folder with free space") from None
 
 
 def _why_empty(folder: Path) -> str:
@@ -134,7 +134,7 @@ def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
             why = shown(str(error))
             raise DataError(f"femnist: {shown(path)} is not a LEAF FEMNIST file: {why}; generate it again") from None
     if not sum(len(labels) for _, labels in by_writer.values()):
-        raise DataError(f"femnist: the files in {shown(folder)} have no samples; make them again")
+        raise DataError(f"femnist: the files in {shown(folder)} have no samples; generate them again")
     names = sorted(by_writer)
     pixels, labels = zip(*(by_writer[name] for name in names), strict=True)
     writers = np.repeat(np.arange(len(labels)), [len(some) for some in labels])
@@ -151,7 +151,7 @@ def _samples(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
     """
     file = msgspec.json.decode(text_files.read(path, f"femnist: {shown(path)}"), type=_File, strict=False)
     if sorted(file.users) != sorted(file.user_data) or len(file.users) != len(file.num_samples):
-        raise ValueError("users, num_samples and user_data are not of the same writers")
+        raise ValueError("users, num_samples and user_data do not list the same writers")
     by_writer = {}
     for writer, count in zip(file.users, file.num_samples, strict=True):
         # Decode one writer at a time, because lists of Python floats take ten times the memory of the text.

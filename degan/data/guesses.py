@@ -80,8 +80,8 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
     if pure:
         guesses.propose("group_by", likely)
     guesses.warn(
-        f"the values of {', '.join(map(shown, repeating))} repeat as a patient's would, and are not used, so a patient "
-        f"may be in two parts; write {line('group_by', likely)} if that names the patients, or {line('group_by', NONE)}"
+        f"the values of {', '.join(map(shown, repeating))} repeat like patient IDs but are not used, so a patient may "
+        f"be in two parts; write {line('group_by', likely)} if that names the patients, or {line('group_by', NONE)}"
     )
 
 

@@ -101,7 +101,7 @@ def _path(data: Data) -> Path:
             return root / name
     inner = next((path.parent for name in FILES for path in sorted(root.glob(f"*/{name}"))), None)
     hint = f"; set data.root to {shown(inner)}" if inner else ""
-    raise DataError(f"movielens: data.root is {wanted}, and {shown(root)} has none{hint}")
+    raise DataError(f"movielens: data.root must be {wanted}, but {shown(root)} has none of them{hint}")
 
 
 def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
@@ -119,7 +119,7 @@ def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
             user, film = divmod(int(cells[counts > 1][0]), len(titles))
             raise ValueError(f"user {names[user]} has rated film {titles[film]} twice; remove one of the lines")
     except (ValueError, OverflowError) as error:
-        raise DataError(f"{where} is not MovieLens' file: {shown(str(error))}") from None
+        raise DataError(f"{where} is not a MovieLens ratings file: {shown(str(error))}") from None
     return np.stack([users, films], axis=1), ratings[:, 2], (len(names), len(titles))
 
 
@@ -150,7 +150,7 @@ def _places_by_name(line: int, row: list[str]) -> list[int]:
     names = ["".join(filter(str.isalpha, cell.partition(":")[0].lower())) for cell in row]
     places = [[place for place, name in enumerate(names) if name in known] for known in _COLUMNS.values()]
     if any(places) and [len(some) for some in places] != [1, 1, 1]:
-        raise ValueError(f"line {line} names the columns, and should have each of {', '.join(_COLUMNS)} once")
+        raise ValueError(f"line {line} is a header, so it must have each of {', '.join(_COLUMNS)} exactly once")
     return [place for some in places for place in some]
 
 

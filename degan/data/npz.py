@@ -55,7 +55,8 @@ def find(root: Path) -> Path | None:
         return None
     if len(archives) > 1:
         raise DataError(
-            f"data.root: {shown(root)} has several .npz files ({few(sorted(archives))}); name one, or {BY_CODE}"
+            f"data.root: {shown(root)} has several .npz files ({few(sorted(archives))}); set data.root to one of "
+            f"them, or {BY_CODE}"
         )
     return root / archives[0] if archives else None
 
@@ -70,8 +71,8 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
         is_from_one = [count > 0 for count in counts.values()] == [False, *[True] * len(declared)]
         if is_from_one and not data.label_map and not any(map(str.isdecimal, declared)):
             raise DataError(
-                f"{where} has the labels 1 to {len(declared)}, and those of data.classes start at 0; map them with "
-                f"data.label_map: {{1: {declared[0]}, ...}}"
+                f"{where} has the labels 1 to {len(declared)}, but the indices of data.classes start at 0; map them "
+                f"with data.label_map: {{1: {declared[0]}, ...}}"
             )
     classes = class_map(data, counts, are_indices, by_value=rules == Rules.CURRENT)
     for label, reason in classes.reasons.items():
@@ -107,7 +108,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     """Build the dataset of an .npz file. Raises DataError if it is unreadable or invalid."""
     where, left_out, guesses = f"data.root: {shown(file)}", LeftOut(), Guesses()
     if data.extra_images:
-        raise DataError(f"data.extra_images: {shown(file)} has no headers that name types of images; remove it")
+        raise DataError(f"data.extra_images: {shown(file)} has no headers that state image types; remove this setting")
     given = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
     for key in (key for key, value in given.items() if value and value != NONE):
         raise DataError(f"data.{key}: {shown(file)} has no label list and no folders; set it to null")

@@ -204,13 +204,15 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
         len(sides(one["labels"])) > 1 and sides(one["labels"]) == sides(one["images"]) for one in labelled
     ):
         left_out.add(MASK, *[file.name] * sum(len(part.pop("labels")) for part in labelled))
-        guesses.note("the labels have the size of the images, so they are masks, and no classes", "label_column", NONE)
+        guesses.note(
+            "the labels have the size of the images, so they are treated as masks, not classes", "label_column", NONE
+        )
 
 
 def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
     """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name parts."""
     if len(parts) > 1:
-        raise DataError(f"{where} has its parts in the keys already; set data.part_column: null")
+        raise DataError(f"{where} already names its parts in its keys; set data.part_column: null")
     (whole,) = parts.values()
     roles = np.array([role(text) or "" for text in _texts(whole[column].ravel())])
     if "train" not in roles:
@@ -244,7 +246,9 @@ def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> lis
     if array is None:
         return [""] * count
     if array.shape[:1] != (count,):
-        raise DataError(f"{where} has {count:,} images, and labels of the shape {array.shape}; correct it")
+        raise DataError(
+            f"{where} has {count:,} images, but labels of the shape {array.shape}; give each image one label"
+        )
     array = array.reshape(count, -1)
     if array.dtype.kind in "US" and array.shape[1] == 1:
         return _texts(array[:, 0])

@@ -126,7 +126,7 @@ def of_patients(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
     known = trained(patients, is_test) - {""}
     shared = sum(is_one and patient in known for patient, is_one in zip(patients, is_test, strict=True))
     return [
-        f"{shared:,} of {sum(is_test):,} test images are of patients who have training images too, so the test "
+        f"{shared:,} of {sum(is_test):,} test images are from patients who also have training images, so the test "
         "results are too good"
     ] * bool(shared)
 

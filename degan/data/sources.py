@@ -66,5 +66,5 @@ def load(data: Data, image_size: int, part: Part) -> Source:
         part: "train" or "test"; the two are disjoint.
     """
     if part not in PARTS:
-        raise ValueError(f'part is "train" or "test", not {part!r}')
+        raise ValueError(f'part must be "train" or "test", not {part!r}')
     return dataset(data).read(part).resized(image_size)

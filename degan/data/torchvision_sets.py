@@ -95,7 +95,7 @@ def _download(name: str, root: Path) -> None:
     try:
         root.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise DataError(f"data.root: cannot make the folder {root} ({error.strerror}); name another") from None
+        raise DataError(f"data.root: cannot create the folder {root} ({error.strerror}); choose another") from None
 
     with locked(root / ".degan-download.lock", _DOWNLOAD_TIMEOUT_S, f"downloading {name}"):
         if not chosen.missing(root):

@@ -80,10 +80,12 @@ def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
         numbers = {str(value): key for key, value in names.items()}
         numbers = numbers if "0" in numbers else {str(key): value for key, value in names.items()}
         if numbers.keys() != {str(number) for number in range(len(names))}:
-            raise UsageError(f"your dataset's classes are {names}; expected a name for each number from 0")
+            raise UsageError(
+                f"your dataset's classes are {names}; expected a name for each index from 0 to {len(names) - 1}"
+            )
         return tuple(str(numbers[str(number)]) for number in range(len(names)))
     if isinstance(names, set | frozenset):
-        raise UsageError("your dataset's classes are a set, which has no order; give a list")
+        raise UsageError("your dataset's classes are a set, which has no order; use a list")
     return tuple(map(str, names))
 
 
@@ -96,7 +98,8 @@ def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
     moved = {label: names.index(name) for label, name in enumerate(own) if name in names and names[label] != name}
     if moved and not set(own) <= set(names):
         raise DataError(
-            f"the parts of your dataset have other classes, {few(names)} and {few(own)}; give all parts the same ones"
+            f"the parts of your dataset have different classes, {few(names)} and {few(own)}; give all parts the same "
+            "ones"
         )
     return moved
 
@@ -114,12 +117,14 @@ def agree(names: Sequence[str], parts: Sequence[Sequence[Label]]) -> tuple[tuple
     known = [label for part in parts for label in part if label.value is not None]
     words = sorted({label.value for label in known if isinstance(label.value, str)})
     if words and len(known) > sum(isinstance(label.value, str) for label in known):
-        raise DataError("your dataset's labels are numbers in one part, and names in the other")
+        raise DataError("your dataset's labels are numbers in one part and names in another; use the same type in all")
     names = tuple(names) or tuple(words) or tuple(map(str, range(max([1, *(label.classes for label in known)]))))
     numbers: dict[int | str | None, int] = {None: 0}
     numbers |= {name if words else number: number for number, name in enumerate(names)}
     strange = next((label.value for label in known if label.value not in numbers), None)
     if strange is not None:
         classes = ", ".join(names) if words else f"0 to {len(names) - 1}"
-        raise DataError(f"your dataset has the label {strange}, and its classes are {classes}")
+        raise DataError(
+            f"your dataset has the label {strange}, but its classes are {classes}; correct the label or the classes"
+        )
     return names, [np.array([numbers[label.value] for label in part], dtype=np.int64) for part in parts]

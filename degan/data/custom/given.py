@@ -31,7 +31,7 @@ SAMPLES = ("image", "images", "img", "imgs", "picture", "pictures", "pixel_value
 LABELS = ("label", "labels", "target", "targets", "class", "category", "fine_label", "coarse_label", "y")
 LABEL = "label"
 TESTS = ("test", "validation", "valid", "val")
-WANTED = "a dataset with a length and numbered samples, (images, labels), or a pair of these, (train, test)"
+WANTED = "a dataset with __len__ and __getitem__, (images, labels), or a pair of these, (train, test)"
 NAME_THE_PARTS = 'expected one, (train, test), or {"train": ..., "valid": ..., "test": ...}'
 _HELD_OUT = 0.1
 _SEED = 20251
@@ -42,7 +42,9 @@ class Columns:
 
     def __init__(self, samples: Any, labels: Any, fields: Mapping[Any, Any] | None = None) -> None:
         if len(samples) != len(labels):
-            raise UsageError(f"your data has {len(samples):,} samples, and {len(labels):,} labels")
+            raise UsageError(
+                f"your data has {len(samples):,} samples but {len(labels):,} labels; give each sample one label"
+            )
         self.samples, self.labels, self.fields = samples, labels, fields
         self.classes = None if fields is None else fields.get("classes")
 
@@ -98,7 +100,7 @@ def numbers_of_parts(
         return [(datasets[0], np.flatnonzero(~is_test)), (datasets[0], np.flatnonzero(is_test))]
     order = np.random.default_rng(_SEED).permutation(len(datasets[0]))
     if 0 < len(order) < 3:
-        raise DataError(f"your dataset has {len(order)} samples; with so few none can be held out for testing")
+        raise DataError(f"your dataset has {len(order)} samples, too few to hold out a test part; it needs at least 3")
     held_out = max(2, round(_HELD_OUT * len(order)))
     return [(datasets[0], np.sort(numbers)) for numbers in (order[held_out:], order[:held_out])]
 
@@ -116,10 +118,10 @@ def _dataset(given: Any, column: str | None = None) -> Any:
     """Convert to a single dataset. Raises UsageError."""
     if isinstance(given, str | Path):
         fix = "for a folder of images set data: {name: folder, root: ...}"
-        raise UsageError(f"your data is the name {given}; {fix}")
+        raise UsageError(f"your data is the path {given}, not a dataset; {fix}")
     if hasattr(given, "iloc"):  # pandas: `[]` does not index rows
         if set(getattr(given, "columns", ())) & set(LABELS):
-            raise UsageError("your data is a table with labels among its columns; give two arrays, (samples, labels)")
+            raise UsageError("your data is a table with labels among its columns; return two arrays, (samples, labels)")
         return given.to_numpy()
     columns = _fields(given)
     if columns is not None and 0 not in list(columns):  # h5py rejects an integer key, so test a list
@@ -165,7 +167,7 @@ def _named(fields: Mapping[Any, Any], whose: str, column: str | None) -> tuple[A
     if len(samples) != 1 or len(labels) > 1:
         names = ", ".join(map(str, fields)) or "nothing"
         fix = f"; choose it with data.label_column: {labels[0]}" if labels[1:] else ""
-        raise UsageError(f"{whose} has {names}; expected one image, and one label or none{fix}")
+        raise UsageError(f"{whose} has {names}; expected one image and at most one label{fix}")
     if column is None and labels and set(fields) - {*samples, *labels, "classes"}:
         warn_of_guess(labels[0])
     return fields[samples[0]], fields[labels[0]] if labels else None
@@ -176,7 +178,7 @@ def named_key(fields: Mapping[Any, Any], column: str) -> Any:
     for key in fields:
         if str(key) == column:
             return key
-    found = f"it has {', '.join(map(str, fields))}" if len(fields) else "its items have no keys; leave it out"
+    found = f"it has {', '.join(map(str, fields))}" if len(fields) else "its items have no keys, so remove this setting"
     raise DataError(f"data.label_column: your dataset has no key {column!r}; {found}")
 
 
@@ -192,7 +194,10 @@ def check_column(dataset: Any, column: str | None) -> None:
 def warn_of_guess(key: Any) -> None:
     """Warn that a key was guessed to be the label from its name, unless it is the documented `label`."""
     if key != LABEL:
-        user_code.warn(f"the key {key} of your dataset is taken for its class label; write data.label_column: {key}")
+        user_code.warn(
+            f"the key {key} of your dataset is assumed to be its class label; to confirm, write data.label_column: "
+            f"{key}"
+        )
 
 
 # --- distinguishing items from datasets -------------------------------------------------------------

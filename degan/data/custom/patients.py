@@ -33,8 +33,8 @@ def shared(patients: Sequence[np.ndarray]) -> list[str]:
     """Warn of each held-out part that shares patients with the training part, which comes first."""
     counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
     return [
-        f"{count:,} of {total:,} {name} samples are of patients who have training samples too, so the {name} results "
-        "are too good"
+        f"{count:,} of {total:,} {name} samples are from patients who also have training samples, so the {name} "
+        "results are too good"
         for (count, total), name in zip(counts, ("test", "validation"), strict=False)
         if count
     ]
@@ -52,11 +52,14 @@ def _names(dataset: Any, key: str) -> list[str]:
     if column is None or not hasattr(column, "__len__") or isinstance(column, str):
         column = [_of_item(dataset, number, key) for number in range(len(dataset))]
     if len(column) != len(dataset):
-        raise DataError(f"data.group_by: your dataset has {len(dataset):,} items and {len(column):,} values of {key}")
+        raise DataError(
+            f"data.group_by: your dataset has {len(dataset):,} items but {len(column):,} values of {key}; give each "
+            "item one"
+        )
 
     values = [one.tolist() if isinstance(one, torch.Tensor | np.ndarray | np.generic) else one for one in column]
     if any(value is None or value != value or value == "" for value in values):
-        raise DataError(f"data.group_by: some items of your dataset have no {key}; give each its patient")
+        raise DataError(f"data.group_by: some items of your dataset have no {key}; give each item its patient")
     return [str(value) for value in values]
 
 
@@ -67,5 +70,5 @@ def _of_item(dataset: Any, number: int, key: str) -> Any:
     if key in getattr(item, "_fields", ()):
         return getattr(item, key)
     raise DataError(
-        f"data.group_by: your dataset has no attribute {key!r}, and its item {number} no such key; add one of them"
+        f"data.group_by: your dataset has no attribute {key!r}, and its item {number} has no such key; add one of them"
     )

@@ -53,7 +53,9 @@ class Rows:
         self.fields = dict(zip(self._keys or (), self._columns, strict=False))
         lengths = [len(one) if hasattr(one, "__len__") else None for one in self._columns]
         if len(set(lengths)) != 1 or None in lengths:
-            raise DataError(f"your data has columns of the lengths {lengths}; give each one row for each sample")
+            raise DataError(
+                f"your data has columns of different lengths, {lengths}; give each column one row per sample"
+            )
 
     def __len__(self) -> int:
         return len(self._columns[0])
@@ -92,7 +94,7 @@ class RawSource(Source):
         try:
             return default_collate(items)
         except (TypeError, ValueError, RuntimeError, KeyError, IndexError) as error:
-            why = f"gives items that cannot be collated into a batch ({' '.join(str(error).split())})"
+            why = f"returns items that cannot be collated into a batch ({' '.join(str(error).split())})"
             fix = "return tensors of one shape, or add a function collate_fn(items)"
             raise user_code.refusal("dataset", self._dataset.__getitem__, f"{why}; {fix}") from None
 
@@ -254,7 +256,7 @@ def _are_columns(first: Any, second: Any) -> bool:
 
 def _dataset(given: Any) -> Any:
     if isinstance(given, DataLoader):
-        fix = "give its dataset, and set data.batch_size and, if it has one, a function collate_fn"
+        fix = "return its dataset, set data.batch_size, and define a function collate_fn if it uses one"
         raise UsageError(f"your data is a DataLoader; {fix}")
     if hasattr(given, "iloc"):
         return given.to_numpy()

@@ -20,8 +20,8 @@ from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 
 UNCOMPARED = (
-    "degan cannot compare the items of your dataset, because of their size or type; if it has copies or several items "
-    "of a patient, set data.group_by, or return (train, test)"
+    "degan cannot check your dataset for duplicates, because of its items' size or type; if it has duplicates or "
+    "several items per patient, set data.group_by, or return (train, test)"
 )
 
 
@@ -54,7 +54,9 @@ def as_declared(
     parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
 ) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
     """Map the parts' labels to the declared classes. Returns the parts, classes and warnings; raises UsageError."""
-    found = [labels_of(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
+    found = [
+        labels_of(part, key, "data.classes and label_map need class labels", "remove these settings") for part in parts
+    ]
     listed = [listed_classes(part.dataset, data) for part in parts]
     by_part = []
     for own, labels in zip(listed, found, strict=True):
@@ -73,7 +75,9 @@ def as_declared(
         table = {label.value: number for label, number in zip(labels, new.tolist(), strict=True) if number >= 0}
         declared.append(RawPart(raw_labels.Relabelled(part.dataset, key, table), part.numbers, new).at(new >= 0))
     if not len(declared[0].numbers):
-        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+        raise DataError(
+            "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
+        )
     return declared, mapped.classes, mapped.warnings
 
 
@@ -144,8 +148,8 @@ def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
         label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)
         if label is None:
             raise DataError(
-                f"{why}, and sample {number} of your dataset has none (an integer as its second value, or under the "
-                f"key label or that of data.label_column); add them, or {instead}"
+                f"{why}, but sample {number} of your dataset has none (an integer as its second value, or under the "
+                f"key label or the key in data.label_column); add labels, or {instead}"
             )
         labels.append(Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1))
     return labels

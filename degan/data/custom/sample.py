@@ -66,7 +66,7 @@ class Sample(NamedTuple):
         if size is None and channels is None:
             return self
         if len(self.shape) != 3 or (channels and self.shape[0] not in (1, 3)):
-            raise ValueError(f"it is {in_words(self.shape)}, and data.size and data.channels are for images")
+            raise ValueError(f"it is {in_words(self.shape)}, but data.size and data.channels apply only to images")
         wanted = 1 if channels == 1 else self.shape[0]
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
             pixels = pixels_of(self.values, wanted, {}, size)
@@ -132,7 +132,7 @@ def read(given: Any) -> Sample:
         raise TypeError(f"a {kind} is not a tensor, array or image{fix}")
     if array.ndim not in (1, 2, 3) or not array.size:
         shape = in_words(array.shape) or "a single value"
-        raise ValueError(f"it is {shape}; expected values, or channels x height x width")
+        raise ValueError(f"it is {shape}; expected a vector, or channels x height x width")
     is_last = array.ndim == 3 and _is_last(array.shape, is_tensor)
     is_picture = is_last or (array.ndim == 2 and not is_tensor)
     if is_picture and array.dtype.kind == "b":
@@ -152,7 +152,7 @@ def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
     if last > 4 or min(first, middle) == 1 or (is_tensor and first <= 4):
         return False
     if is_tensor:
-        raise ValueError(f"it is {in_words(shape)}; a tensor has its channels first: permute(2, 0, 1) puts them there")
+        raise ValueError(f"it is {in_words(shape)}, but a tensor must have its channels first; use permute(2, 0, 1)")
     if last == 2 or (first <= 4 and last > 1):
         raise ValueError(
             f"it is {in_words(shape)}; expected channels x height x width, or 1, 3 or 4 channels at the end"

@@ -104,13 +104,15 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
             return found
         if data.channels or data.size or data.window:
             raise DataError(
-                "data.channels, size and window change images, but your loss gets the items as they are; leave them "
-                "out, and convert the items in your dataset"
+                "data.channels, size and window transform images, but your loss receives the items unchanged; remove "
+                "these settings, and convert the items in your dataset"
             )
         datasets, valid = _parts(parts, data, ask, raw.datasets_of)
         return raw.of_datasets(datasets, data, valid)
     if user_code.optional("collate_fn") is not None and user_code.optional("generator") is None:
-        user_code.warn("your collate_fn is not used for a classifier's samples; call the network model, and add a loss")
+        user_code.warn(
+            "your collate_fn is not used for a classifier's samples; to use it, name the network model and add a loss"
+        )
     try:
         datasets, valid = _parts(parts, data, ask, unpack)
         return of_datasets(datasets, data, valid)
@@ -163,8 +165,8 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
-            f"your dataset's test samples are {in_words(test.shape)}, and the training samples are "
-            f"{in_words(train.shape)}"
+            f"your dataset's test samples are {in_words(test.shape)}, but the training samples are "
+            f"{in_words(train.shape)}; give all samples the same shape"
         )
 
     shape = (data.channels, *shape[1:]) if data.channels else shape
@@ -188,7 +190,9 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     of_items = None if patients is None else patients[0]
     (train, labels[0]), (test, labels[1]), divided = _divided(train, test, labels, len(datasets) == 1, of_items, data)
     if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
-        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+        raise DataError(
+            "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
+        )
 
     scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
     scales |= {FREE: Scale(*data.window)} if data.window and FREE in ranges else {}
@@ -387,9 +391,9 @@ class OwnSource(Source):
         number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
         if _shape(number, sample, self.sample_shape) != self.sample_shape:
-            raise _refusal(number, "has colours now, and no sample had any at the start")
+            raise _refusal(number, "is now in colour, but all samples were greyscale at the start")
         if sample.kind in WIDE and sample.kind not in self._scales:
-            raise _refusal(number, f"has {sample.kind} now, and no sample had any at the start")
+            raise _refusal(number, f"now has {sample.kind}, but no sample had any at the start")
         return sample
 
 
@@ -416,7 +420,9 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
         shape = _shape(number, sample, shape or sample.shape)
         if labels and type(label.value) is not type(labels[0].value):
             raise _refusal(
-                number, f"cannot be used: its label is {label.value!r}, and that of the first is {labels[0].value!r}"
+                number,
+                f"cannot be used: its label is {label.value!r}, but the first sample's is {labels[0].value!r}; "
+                "use one type of label",
             )
         labels.append(label)
 
@@ -431,7 +437,10 @@ def _shape(number: int, sample: Sample, before: tuple[int, ...]) -> tuple[int, .
     """Return the common shape of this sample and the previous ones. Raises DataError if there is none."""
     shape = common(sample.shape, before)
     if shape is None:
-        raise _refusal(number, f"is {in_words(sample.shape)}, and the first one is {in_words(before)}")
+        raise _refusal(
+            number,
+            f"is {in_words(sample.shape)}, but the first one is {in_words(before)}; give all samples the same shape",
+        )
     return shape
 
 
@@ -464,18 +473,21 @@ def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Ite
         scale = ranges.scales().get(kind, Scale(0, 255))
         if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
-            yield f"the values are {told}, and a generator's are from -1 to 1; {fix}"
+            yield f"the values are {told}, but a generator's are from -1 to 1; {fix}"
         if kind != FREE and high - low < _LEAST_SPAN * (scale.high - scale.low):
-            yield f"the images have values {told}, of {scale}: are they masks or labels, or is their range different?"
+            yield (
+                f"the images have values {told}, in a range of {scale}; check whether they are masks or labels, or "
+                "have a different range"
+            )
 
 
 def _doubts_of_parts(train: _Looked, test: _Looked, labels: np.ndarray, classes: Sequence[str]) -> Iterator[str]:
     """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
-        yield f"the test samples have no labels; all are taken for {classes[0]}"
+        yield f"the test samples have no labels, so all are treated as class {classes[0]}"
     if train.digest == test.digest:
         yield "the test samples are the training samples, so the metrics say nothing about new ones"
     if 0 not in labels and classes:
         yield f"no sample is of class {classes[0]}; labels count from 0"
     if 1 < len(np.unique(labels)) == len(labels):
-        yield "each sample has a label of its own: are these numbers or names of samples, and no classes?"
+        yield "every sample has a different label; check that the labels are classes, not sample IDs"

@@ -175,7 +175,7 @@ def unreadable(path: Path, error: Exception) -> DataError:
         return error
     if isinstance(error, OSError) and error.errno is not None:
         return DataError(
-            f"{shown(path)} cannot be read ({why_unreadable(error)}); make it readable again, or start without it"
+            f"{shown(path)} cannot be read ({why_unreadable(error)}); make it readable, or remove it from the data"
         )
     return DataError(
         f"{shown(path)} is not a readable image ({why_unreadable(error)}); replace or remove it, or {BY_CODE}"
@@ -247,7 +247,7 @@ def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool,
         if not np.isfinite(extrema).all():
             raise ValueError("it has values that are not finite (NaN or infinity)")
         if len(extrema) < header.frames:
-            raise ValueError(f"it has {len(extrema)} of its {header.frames} frames")
+            raise ValueError(f"it has only {len(extrema)} of its {header.frames} frames")
         values = Values(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
     facts = Facts(file.marks, digest, header.kind, header.size, False, values, header.frames)
     return msgspec.structs.replace(
@@ -321,7 +321,7 @@ def _refusal(root: Path, errors: list[tuple[File, Exception]], count: int) -> Da
 def why_unreadable(error: Exception) -> str:
     """Format a decoder's error as a clause."""
     if isinstance(error, PIL.UnidentifiedImageError):
-        return "Pillow does not know its content"
+        return "Pillow does not recognise its format"
     return error.strerror if isinstance(error, OSError) and error.strerror else reason_of(error)
 
 

@@ -94,7 +94,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
         if of_file is None:
             raise ValueError("it is not a DICOM file")
         if "Image Storage" in of_file.name:
-            raise ValueError("it has no pixel data; was it cut off?")
+            raise ValueError("it has no pixel data, and may be truncated")
     sop_class = f"{dataset.get('SOPClassUID') or of_file}."
     is_derived = dataset.get("Modality") in _DERIVED or (
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
@@ -103,7 +103,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
         return Header(GREY, (0, 0), 0)
 
     if not dataset.get("Rows") or not dataset.get("Columns"):
-        raise ValueError("its header gives no size")
+        raise ValueError("its header has no image size")
     size, frames = (int(dataset.Columns), int(dataset.Rows)), int(dataset.get("NumberOfFrames") or 1)
     syntax, is_complete = dataset.file_meta.TransferSyntaxUID, False
     pixels_at = 0 if syntax.is_deflated else getattr(dataset.get_item(name, keep_deferred=True), "value_tell", 0)
@@ -304,7 +304,7 @@ def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.nd
     if bits == 8 and len(table) == (count + 1) // 2 < count:
         table = table.astype("<u2").view(np.uint8)
     if len(table) < count:
-        raise ValueError(f"its VOI LUT has {len(table):,} of {count:,} entries")
+        raise ValueError(f"its VOI LUT has only {len(table):,} of {count:,} entries")
 
     # Some devices state the bits of the word instead of those of the entries, or the reverse.
     used = int(table[:count].max()).bit_length()

@@ -45,7 +45,7 @@ def decode_frame(source: bytes, runner: Any) -> bytearray:
         values = decode(source)
         # libjpeg-turbo fills missing rows with grey. A stream that lacks only its end marker ignores what follows it.
         if not has_end and not np.array_equal(values, decode(source + b"\xaa" * 64 + _END)):
-            raise ValueError("its JPEG data is cut off")
+            raise ValueError("its JPEG data is truncated")
 
     is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)
     runner.set_option("planar_configuration", int(is_planar))

@@ -125,7 +125,8 @@ def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[s
         exact = [path for path in paths if normal(path[start:]) == normal(name)]
         if len(paths) > 1 and not exact:
             raise DataError(
-                f"{where}: {shown(name)} may be {shown(paths[0])} or {shown(paths[1])}; write the whole path there"
+                f"{where}: {shown(name)} matches both {shown(paths[0])} and {shown(paths[1])}; write the full path in "
+                "the list"
             )
         if paths:
             by_path[(exact or paths)[0]] = label

@@ -40,7 +40,7 @@ ALL = "all"
 PIECE = re.compile("[0-9]{5}")
 STYLEGAN = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
-_NOT_USED = "a list is not used, although it may name patients or parts (data.exclude hides it)"
+_NOT_USED = "a list is not used, although it may name patients or parts (list it in data.exclude to silence this)"
 # For each role of a column: its setting, and the normalised titles that are recognised without it.
 _KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
 _STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
@@ -135,8 +135,8 @@ class LabelLists(Lists):
         ):
             if name is not None and not is_found:
                 raise DataError(
-                    f"data.{key}: {name!r} needs a label list with this column, and {tree} has none; call it "
-                    f"labels.csv, name it with data.label_file, or set data.{key}: null"
+                    f"data.{key}: {name!r} needs a label list with this column, but {tree} has none; name the list "
+                    f"labels.csv, set data.label_file to it, or set data.{key}: null"
                 )
 
     def _lists(self, tree: Folder) -> list[tuple[Folder, str]]:
@@ -300,7 +300,7 @@ class LabelLists(Lists):
             self.used.setdefault(column.path, [])
             return
         if is_guess:
-            guess = f"the column {shown(column.title)} of {shown(column.path)} is taken for {_MEANINGS[use]}"
+            guess = f"the column {shown(column.title)} of {shown(column.path)} is assumed to hold {_MEANINGS[use]}"
             self._guesses.note(guess, key, column.title, f"if not, name another, or write {line(key, NONE)}")
         known |= column.values
         if use == "patients" and self._data.group_by in (FOLDER, NONE):
@@ -364,7 +364,8 @@ class Index:
             folders = [] if images else self._folders.get(_loose(name), [])
             if len(paths := images or [folder.path for folder in folders]) > 1:
                 raise DataError(
-                    f"{where}: {shown(name)} may be {shown(paths[0])} or {shown(paths[1])}; write the whole path there"
+                    f"{where}: {shown(name)} matches both {shown(paths[0])} and {shown(paths[1])}; write the full "
+                    "path in the list"
                 )
             found.append(images or [file.path for folder in folders for file in folder.pictures()])
         return found

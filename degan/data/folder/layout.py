@@ -32,7 +32,9 @@ from degan.settings.schema.data import FOLDER, Data, Own
 
 EMPTY = "folder without images"
 OTHERS = "folder without images, but with other files"
-EXPECTED = "images, or one sub-folder of images a class, in data.root itself or in data.root/train (and data.root/test)"
+EXPECTED = (
+    "images, or one sub-folder of images per class, in data.root itself or in data.root/train (and data.root/test)"
+)
 
 # The names of part folders that are recognised without a warning.
 _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
@@ -133,7 +135,7 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
                 elif other_role != its_role:
                     _leave_out_part(other, left_out)
         if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
-            guess = f"the folders {_few(list(parts.values()))} are taken for parts"
+            guess = f"the folders {_few(list(parts.values()))} are assumed to be parts"
             guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
     lists.leave_out_unused()
 
@@ -186,7 +188,10 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
         if listed[0]:
             lists.labels |= {file.path: one.name for classes in listed for one in classes for file in one.files}
             lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first.used}
-            guess = f"the list is unclear ({problem}), so its first usual column is taken for the labels"
+            guess = (
+                f"the list is ambiguous ({problem}), so its first column with a conventional title is used for the "
+                "labels"
+            )
             if title is None:
                 guesses.warn(guess)
             else:
@@ -194,7 +199,9 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
         elif parts[0].filled:
             # Labels that other lists give to only some folders would hide the remaining folders.
             lists.labels.clear()
-            guesses.note(f"the list is unclear ({problem}), so the folders are the classes", "label_column", FOLDER)
+            guesses.note(
+                f"the list is ambiguous ({problem}), so the folders are used as the classes", "label_column", FOLDER
+            )
         else:
             raise error
 
@@ -232,7 +239,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
     while not roles(place.folders) and (part := next(_parts_below(place), None)):
         if len(place.filled) > 1:
             raise DataError(
-                f"data.root: {part} looks like a part, and lies within one of several folders with images "
+                f"data.root: {part} looks like a part, but is inside one of several folders with images "
                 f"({_few(place.filled)}); set data.root to the folder that holds the parts, or sort the images as "
                 "train/<class> and test/<class>"
             )
@@ -269,15 +276,15 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
     train = parts.pop(next(iter(parts)) if is_external else "train", None)
     if train is None:
         raise DataError(
-            f"data.root: {_and(list(parts.values()))} looks like a part for testing, and {place} has no train folder; "
-            "add one, or write data.part_folders: {} if it is a class"
+            f"data.root: {_and(list(parts.values()))} looks like a test part, but {place} has no train folder; add "
+            f"one, or write data.part_folders: {{}} if it is a class"
         )
     strangers = [folder for folder in place.filled if folder.path not in named]
     if strangers:
         raise DataError(
-            f"data.root: {train} looks like the training part, and {_and(strangers)} beside it with images is no "
-            "part; move it into a class folder or away, or rename the first if it is a class; "
-            "data.part_folders names the parts"
+            f"data.root: {train} looks like the training part, but {_and(strangers)} next to it has images and is not "
+            "a part; move that into a class folder or out of data.root, rename the first if it is a class, or name "
+            "the parts in data.part_folders"
         )
     _refuse_broken(place)
     return train, parts
@@ -293,9 +300,9 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
         if not part.has_pictures:
             raise DataError(f"data.root: {part} has no images; fill it or remove it")
         raise DataError(
-            f"data.root: the {len(part.pictures()):,} images in {part} are in no class folder; sort them into the "
-            f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away, and a tenth of each "
-            "class is held out"
+            f"data.root: the {len(part.pictures()):,} images in {part} are not in class folders; sort them into the "
+            f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away to hold out a tenth "
+            "of each class instead"
         )
     return sorted_roles[0]
 
@@ -355,8 +362,8 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
     for empty in (inner for inner in folder.folders if not inner.has_pictures):
         if broken := [link for each in empty.walk() for link in each.broken]:
             raise DataError(
-                f"{empty} has no images, but {len(broken):,} links to nothing ({shown(broken[0])}); "
-                "make their files available, or remove the folder"
+                f"{empty} has no images, only {len(broken):,} broken links ({shown(broken[0])}); restore their "
+                "targets, or remove the folder"
             )
         left_out.add(OTHERS if any(each.has_others for each in empty.walk()) else EMPTY, empty.path)
 
@@ -370,8 +377,8 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
         return folder.filled
     if part := next((part for inner in folder.filled for part in _parts_below(inner)), None):
         raise DataError(
-            f"data.root: {part} looks like a part, and lies within a class; "
-            f"sort the images as train/<class> and test/<class>, or rename it if it is no part"
+            f"data.root: {part} looks like a part, but is inside a class folder; sort the images as train/<class> and "
+            "test/<class>, or rename it if it is not a part"
         )
     _refuse_doubtful(folder)
     return folder.filled
@@ -401,8 +408,8 @@ def _refuse_doubtful(folder: Folder) -> None:
         )
         if pair := next(([one, other] for one in train for other in test if one is not other), None):
             raise DataError(
-                f"data.root: {_and(pair)} could be parts or classes; rename them to train and test if they "
-                "are parts, or one of them if they are classes; data.part_folders names the parts"
+                f"data.root: {_and(pair)} could be parts or classes; rename them to train and test if they are parts, "
+                "rename one of them if they are classes, or name the parts in data.part_folders"
             )
 
 
@@ -411,8 +418,8 @@ def _refuse_broken(folder: Folder) -> None:
     for link in folder.broken:
         if not names_a_file(link):
             raise DataError(
-                f"{shown(folder.root / link)} is a link to nothing in the place of a folder; "
-                "make its folder available, or remove the link"
+                f"{shown(folder.root / link)} is a broken link where a folder is expected; restore its target, or "
+                "remove the link"
             )
 
 

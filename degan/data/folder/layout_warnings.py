@@ -24,7 +24,7 @@ _FEW_FOLDERS = 4
 _OF_PIECE = re.compile(r"img[0-9]{8}\.")
 # The reasons for skipping that may lose a class or an image.
 _LOSSES = {
-    OTHERS: "folders in the place of a class have no images, but other files",
+    OTHERS: "class folders have other files but no images",
     UNLISTED: "images have no label in the list of labels, and are left out",
     MISSING: "images of the list of labels are missing",
     NO_PART: "images are not marked as train, val or test in the split column, and are left out",
@@ -45,8 +45,8 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
         )
     elif len(inside) > 1 and all(_names_inside(folder) == inside for folder in layout.classes):
         yield (
-            f"the classes {few(classes)} all have the same sub-folders ({few(inside)}); "
-            "are they parts, and these the classes?"
+            f"the classes {few(classes)} all have the same sub-folders ({few(inside)}); check whether they are parts, "
+            "with the sub-folders as the classes"
         )
 
     for reason, problem in _LOSSES.items():
@@ -58,11 +58,11 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
     if layout.rules == Rules.WITHOUT_LISTS:
         yield "this run began before degan read label lists, so its folders stay the classes"
     elif all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
-        yield f"{few(classes)} are folders of StyleGAN's dataset_tool, and no classes; copy its dataset.json, too"
+        yield f"{few(classes)} are folders of StyleGAN's dataset_tool, not classes; copy its dataset.json too"
 
     alike = {name.casefold(): name for name in classes}
     if other := next((name for name in classes if alike[name.casefold()] != name), None):
-        yield f"the classes {other} and {alike[other.casefold()]} differ only in capital letters; are they one class?"
+        yield f"the classes {other} and {alike[other.casefold()]} differ only in case; merge them if they are one class"
 
     trained, tested = ({picture.label for picture in parts.of(is_test)} for is_test in (False, True))
     if tested and (untested := [name for label, name in enumerate(classes) if label in trained - tested]):
@@ -85,7 +85,7 @@ def of_patients(layout: Layout, parts: Parts, data: Data) -> Iterator[str]:
         least = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
         if len(trained) > least and (trained & tested) - {""} and not all(map(PIECE.fullmatch, trained)):
             yield (
-                f"the images lie in {len(trained | tested):,} folders, and test images come from folders that are "
+                f"the images are in {len(trained | tested):,} folders, and test images come from folders that are "
                 "trained on; if each folder is a patient, set data.group_by: folder"
             )
 
@@ -98,7 +98,7 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
         yield f"{len(again):,} images are there under two names by links, as {first} and {second}"
 
     if moving := [file for file, facts in files.items() if facts.is_animation]:
-        yield f"of {len(moving):,} files with several images the first is used ({shown(moving[0].path)})"
+        yield f"{len(moving):,} files hold several images, of which only the first is used ({shown(moving[0].path)})"
 
     if written := [file for file, facts in files.items() if facts.has_text]:
         yield (
@@ -108,7 +108,7 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
 
     decoded = [(file, facts.kind, facts.values) for file, facts in files.items() if facts.values]
     if decoded and all(values.is_constant for _, _, values in decoded):
-        yield f"all {len(decoded):,} images that were decoded are constant: each has one value everywhere"
+        yield f"all {len(decoded):,} decoded images are constant: each has one value everywhere"
 
     if narrow := [values for _, kind, values in decoded if kind not in WIDE]:
         low, high = min(values.low for values in narrow), max(values.high for values in narrow)

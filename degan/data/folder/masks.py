@@ -38,7 +38,9 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
         found = {one: [file for file in tree.pictures() if patterns.matches(one, file.path)] for one in data.masks}
         masks = [file for files in found.values() for file in files]
         if idle := [pattern for pattern, files in found.items() if not files]:
-            guesses.warn(f"data.masks: no image matches {few(idle)}; correct it, or write data.masks: null for a guess")
+            guesses.warn(
+                f"data.masks: no image matches {few(idle)}; correct it, or write data.masks: null to let degan guess"
+            )
     left_out.add(MASK, *dict.fromkeys(file.path for file in masks))
     tree.remove(set(masks))
 
@@ -57,10 +59,13 @@ def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[F
             kept.append(pattern)
     masks = [pattern for pattern in described if pattern not in kept]
     if paths := [path for pattern in kept for path in described[pattern]]:
-        guess = f"{len(paths):,} images are named like masks ({shown(paths[0])}), but look like images, and are samples"
+        guess = (
+            f"{len(paths):,} images are named like masks ({shown(paths[0])}), but look like images, so they are used "
+            "as samples"
+        )
         guesses.note(guess, "masks", masks, f"if they are masks, write {line('masks', list(described))}")
     if paths := [path for pattern in masks for path in described[pattern]]:
-        guess = f"{len(paths):,} images are taken for masks, and left out ({shown(paths[0])})"
+        guess = f"{len(paths):,} images are assumed to be masks, and are left out ({shown(paths[0])})"
         guesses.note(guess, "masks", masks, f"if they are samples, write {line('masks', [])}")
     return [found[path] for path in paths]
 

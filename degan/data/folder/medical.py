@@ -113,15 +113,15 @@ def of_ranges(files: Mapping[File, Facts], scales: Mapping[str, Scale], data: Da
             "a range, such as [-160, 240] for soft tissue"
         )
     elif CT not in scales and len(windows) > 1:
-        yield f"the CT images have {len(windows):,} different windows; data.window gives all the same one"
+        yield f"the CT images have {len(windows):,} different windows; set data.window to use the same one for all"
     elif CT not in scales and is_site and windows - {HOUNSFIELD}:
-        yield "CT is scaled by the window of this site's files; a new run scales it alike at all sites"
+        yield "CT is scaled by the window of this site's files; a new run would scale it identically at all sites"
 
     for kind in WIDE if is_site else ():
         if kind in scales and not scales[kind].is_usual:
             yield (
-                f"{kind} are scaled by {scales[kind]}, the range of this site's images, and other sites have other "
-                "ranges; data.window gives all the same one"
+                f"{kind} are scaled by {scales[kind]}, the range of this site's images, but other sites have other "
+                "ranges; set data.window to use the same one everywhere"
             )
 
 

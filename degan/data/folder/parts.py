@@ -229,7 +229,7 @@ class Divider:
         )
         if any(parts.patients) and not all(parts.patients):
             count = parts.patients.count("")
-            parts.warnings.append(f"{count:,} images name no patient; each counts as a patient of its own")
+            parts.warnings.append(f"{count:,} images have no patient, so each counts as a separate patient")
         return parts
 
     def validation_part(
@@ -245,8 +245,8 @@ class Divider:
             others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
             if shared := sum(patient in others for patient in valid.patients):
                 valid.warnings.append(
-                    f"{shared:,} of {len(valid.pictures):,} validation images are of patients who have {name} images "
-                    "too; give each patient one part"
+                    f"{shared:,} of {len(valid.pictures):,} validation images are from patients who also have {name} "
+                    "images; keep each patient in one part"
                 )
         return valid
 
@@ -302,8 +302,8 @@ class Divider:
         for unit, groups in units:
             if unit != "patient" and any(parts.patients) and self.data.group_by is not None:
                 raise DataError(
-                    "data.group_by: no patient can be held out for testing, because no class has a second one; add "
-                    "patients, or set data.group_by: none"
+                    "data.group_by: no patient can be held out for testing, because no class has a second patient; "
+                    "add patients, or set data.group_by: none"
                 )
             parts.is_test = hold_out(labels, groups, fixed, _LEAST_AT_A_SITE if is_site else 0)
             if any(parts.is_test):

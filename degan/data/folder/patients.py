@@ -46,7 +46,7 @@ def with_folders(
         if layout.lists.unclear:
             raise layout.lists.unclear[0].error
 
-    guess = f"the folders {few(layout.names)} are taken for patients, so all images are one class"
+    guess = f"the folders {few(layout.names)} are assumed to be patients, so all images are one class"
     guesses.note(guess, "label_column", NONE, f"if they are classes, write {line('label_column', FOLDER)}")
     return as_one_class(layout)
 
@@ -80,8 +80,8 @@ class Patients:
         patients = self.of(self._files, facts)
         if data.group_by is not None and not any(patients):
             raise next(iter(layout.lists.errors), None) or DataError(
-                f"data.group_by: no label list has a column {data.group_by!r}, and no DICOM header such a field; name "
-                "your column, or set it to folder (one folder for each patient) or none"
+                f"data.group_by: {data.group_by!r} is neither a column of a label list nor a DICOM field of the "
+                "images; set it to your column, to folder (one folder for each patient), or to none"
             )
 
         known = list(filter(None, patients))
@@ -149,16 +149,16 @@ class Patients:
         if self._group_by is not None and has_own:
             return False
         if self._group_by is None and len(values) < (LEAST_PATIENTS if are_words else 3):
-            guess = f"{title} is not taken for the patient, because it has only the values {few(sorted(values))}"
+            guess = f"{title} is not used as the patient ID, because it has only the values {few(sorted(values))}"
             self._guesses.note(guess, "group_by", self._key_of_files() if has_own else NONE, if_it_is)
             return False
         if has_own and 1 < len(in_files) < len(values):
-            guess = f"{title} is not taken for the patient, because the files themselves name fewer patients"
+            guess = f"{title} is not used as the patient ID, because the files themselves name fewer patients"
             self._guesses.note(guess, "group_by", self._key_of_files(), if_it_is)
             return False
 
         otherwise = f"if not, name another, or write {line('group_by', NONE)}"
-        self._guesses.note(f"{title} is taken for the patient", "group_by", column.title, otherwise)
+        self._guesses.note(f"{title} is assumed to be the patient ID", "group_by", column.title, otherwise)
         self._listed = column.values | self._listed
         self._layout.lists.used[column.path].append(named_use("patients", column))
         return True

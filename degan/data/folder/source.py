@@ -49,7 +49,9 @@ def folder(data: Data) -> DataSet:
     if (archive := npz.find(root)) is not None:
         return npz.dataset(data, archive)
     if root.is_file():
-        raise DataError(f"data.root: {shown(root)} is a file; unpack it, and name the folder, or {BY_CODE}")
+        raise DataError(
+            f"data.root: {shown(root)} is a file, not a folder; unpack it and set data.root to the folder, or {BY_CODE}"
+        )
     if not root.is_dir():
         raise DataError(
             f"data.root: there is no folder {shown(root)}; it should hold {layout.EXPECTED}. This data is not "
@@ -146,7 +148,9 @@ def _read(
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
     if not pictures["test"] and not may_lack_test:
         other = ", or set data.label_column: none if the folders are no classes" * (len(found.classes) > 1)
-        raise DataError(f"data.root: {shown(root)} leaves no images for testing; give every class two or more{other}")
+        raise DataError(
+            f"data.root: {shown(root)} leaves no images for testing; give every class at least two images{other}"
+        )
 
     train, test = (list(dict.fromkeys(picture.file for picture in pictures[part])) for part in PARTS)
     files = checker.check([*train, *test], test or train)
@@ -223,7 +227,7 @@ def _read(
 def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image_size: int) -> FolderSource | None:
     """Build the validation source. Raises DataError if the training images give no scale for its values."""
     if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
-        raise DataError(f"it has {min(kinds)}, and the other parts have none; save all images alike")
+        raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
     source = FolderSource(valid.pictures, _content(valid.pictures, valid.names, files), common, image_size)
     source.groups = np.array(valid.groups(is_test=False))
     source.patient_keys = valid.of_patients

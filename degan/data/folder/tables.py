@@ -180,7 +180,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
             }
             lists = fitting or lists
     if len(lists) > 1:
-        raise DataError(f"{where} has several sheets with lists ({few(list(lists))}); keep one of them, or join them")
+        raise DataError(f"{where} has several sheets with lists ({few(list(lists))}); keep one of them, or merge them")
     return next(iter(lists.values()), [])
 
 

@@ -212,7 +212,7 @@ def _listed(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
     for one, other in itertools.pairwise(entries):
         if normal(one.name) == normal(other.name):
             raise DataError(
-                f"{folder} has two entries {shown(one.name)!r} that differ only in the form of an accent "
+                f"{folder} has two entries {shown(one.name)!r} that differ only in how an accent is encoded "
                 f"({os.fsencode(one.name)!r} and {os.fsencode(other.name)!r}); rename one of them"
             )
     return entries, (status.st_dev, status.st_ino)
@@ -281,6 +281,6 @@ def _reason(suffix: str) -> str:
 
 def _denied(path: str, error: OSError, verb: str) -> DataError:
     return DataError(
-        f"{shown(path)} cannot be {verb} ({error.strerror}), and may hold images; "
-        "give this user the right to read it, or move it out of data.root"
+        f"{shown(path)} cannot be {verb} ({error.strerror}), and may hold images; give this user read permission, or "
+        "move it out of data.root"
     )

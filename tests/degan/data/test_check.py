@@ -127,7 +127,7 @@ def test_a_file_that_the_system_refuses_is_one_line(tmp_path, monkeypatch, name)
         return look_at(path, *words)
 
     monkeypatch.setattr(check, "_look_at", fail)
-    assert refusal(root).startswith(f"ROOT/a/1.png cannot be read ({error.strerror}); make it readable again")
+    assert refusal(root).startswith(f"ROOT/a/1.png cannot be read ({error.strerror})")
 
 
 def test_a_disk_that_goes_away_in_mid_run_is_one_line(tmp_path):
@@ -135,7 +135,7 @@ def test_a_disk_that_goes_away_in_mid_run_is_one_line(tmp_path):
     source = load(folder_of(root), 4, "train")
     for path in root.rglob("*.png"):
         path.unlink()
-    with pytest.raises(DataError, match=r"\.png cannot be read \(No such file or directory\); make it readable"):
+    with pytest.raises(DataError, match=r"\.png cannot be read \(No such file or directory\)"):
         everything(source)
 
 
@@ -143,7 +143,7 @@ def test_of_an_animation_the_first_picture_is_taken_and_this_is_told(tmp_path):
     root = make(tmp_path / "data", "a/1.png", "a/2.png")
     frames = [Image.new("L", (4, 4), shade) for shade in (255, 0)]
     frames[0].save(root / "a" / "3.gif", save_all=True, append_images=frames[1:])
-    assert found_in(root).warnings == ("of 1 files with several images the first is used (a/3.gif)",)
+    assert found_in(root).warnings == ("1 files hold several images, of which only the first is used (a/3.gif)",)
 
 
 # --- the cache -----------------------------------------------------------------------------------

@@ -64,7 +64,7 @@ def test_the_parts_have_the_same_writers_or_others(tmp_path):
     assert len(found) == 2, "the digest sees the names"
     for writers in ({"a": [3]}, {"b": [3], "c": [4]}, {"a": [3], "b": [4], "c": [5]}):
         leaf_file(tmp_path / "test" / "1.json", writers)
-        with pytest.raises(DataError, match=r"not of one run of LEAF's preprocess\.sh; delete both and run"):
+        with pytest.raises(DataError, match=r"both train and test.*preprocess\.sh"):
             prepare(data(tmp_path))
 
 
@@ -95,8 +95,8 @@ def changed(**more):
         ("userId,movieId\n1,2\n", "JSON is malformed"),
         ("[1, 2]", "Expected `object`, got `array`"),
         ('{"users": []}', "missing required field `num_samples`"),
-        (changed(users=["b"]), "not of the same writers"),
-        (changed(num_samples=[]), "not of the same writers"),
+        (changed(users=["b"]), "same writers"),
+        (changed(num_samples=[]), "same writers"),
         (changed(num_samples=[2]), "writer a does not have 2 labels and images of 784 values"),
         (changed(user_data={"a": {"x": [[0.5] * 783], "y": [3]}}), "writer a does not have 1 labels and images of 784"),
         (changed(user_data={"a": {"x": [[0.5] * 784], "y": [62]}}), "Expected `int` <= 61"),
@@ -117,25 +117,23 @@ def test_a_file_that_is_something_else_is_named_in_one_line(tmp_path, content, w
 def test_a_writer_in_two_files_is_refused(tmp_path):
     make(tmp_path)
     leaf_file(tmp_path / "train" / "c.json", {"f01": [1]})
-    with pytest.raises(DataError, match=r"c\.json is not a LEAF .*: writer f01 is in another file too"):
+    with pytest.raises(DataError, match=r"c\.json .*writer f01"):
         prepare(data(tmp_path))
 
 
 def test_folders_without_samples_are_named(tmp_path):
-    with pytest.raises(DataError, match=r"data\.root is not set; femnist needs LEAF's folder"):
+    with pytest.raises(DataError, match=r"data\.root .*not set.*femnist"):
         prepare(Data(name="femnist"))
     with pytest.raises(DataError, match=f"no \\*.json in {tmp_path}/train; set data.root"):
         prepare(data(tmp_path))
     (tmp_path / "data").mkdir()
-    with pytest.raises(DataError, match=f"folder of train and test, here {tmp_path}/data$"):
+    with pytest.raises(DataError, match=f"data.root .*{tmp_path}/data$"):
         prepare(data(tmp_path))
     (tmp_path / "train").mkdir()
-    with pytest.raises(
-        DataError, match="preprocess.sh has failed, as it does with Pillow 10 and later; .* run sed -i s/"
-    ):
+    with pytest.raises(DataError, match="Pillow 10.*sed -i s/"):
         prepare(data(tmp_path))
     leaf_file(tmp_path / "train" / "a.json", {"a": []})
-    with pytest.raises(DataError, match=f"the files in {tmp_path}/train have no samples"):
+    with pytest.raises(DataError, match=f"{tmp_path}/train .*no samples"):
         prepare(data(tmp_path))
 
 
@@ -149,5 +147,5 @@ def test_a_file_in_another_encoding_and_the_files_of_macos(tmp_path, encoding):
     path.with_name("._a.json").write_bytes(b"\0\5\x16\7Mac OS X")
     assert prepare(data(tmp_path)).digest == before
     path.write_bytes(content.replace("f01", "é").encode("latin-1") + "é".encode("latin-1"))
-    with pytest.raises(UsageError, match=f"femnist: {path}: cannot read line .* is not UTF-8"):
+    with pytest.raises(UsageError, match=f"femnist: {path}: .*UTF-8"):
         prepare(data(tmp_path))

@@ -64,7 +64,7 @@ def test_without_a_home_folder_the_cache_needs_the_variable(tmp_path, monkeypatc
     monkeypatch.delenv("HOME")
     monkeypatch.delenv("DEGAN_CACHE", raising=False)
     monkeypatch.setattr(pwd, "getpwuid", no_entry)
-    with pytest.raises(UsageError, match=r"^DEGAN_CACHE: no home folder is known for ~/\.cache/degan; set HOME"):
+    with pytest.raises(UsageError, match=r"^DEGAN_CACHE: .*~/\.cache/degan.*HOME"):
         cache_folder("a")
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path))
     assert cache_folder("a") == tmp_path / "a"

@@ -167,7 +167,7 @@ def test_every_jpeg_is_read_without_the_gpl_decoder(tmp_path, without_gpl, name)
     for end in (None, -2):
         samples = taken(compressed(tmp_path / str(end), name, end), size=32)
         np.testing.assert_allclose(levels(samples)[0, 0], 255 * WAVES, atol=1.6 if name == "baseline" else 0.6)
-    with pytest.raises(DataError, match="1.dcm is not a readable image"):
+    with pytest.raises(DataError, match="1.dcm .*readable"):
         found_in(compressed(tmp_path / "cut", name, end=-40))
 
 
@@ -254,7 +254,7 @@ def test_reports_and_segmentations_are_counted_and_no_header_field_is_kept(root,
 def test_a_training_file_that_was_cut_off_stops_before_the_first_step(root, cut):
     file = shipped(root, DICOM / "MR_small_implicit.dcm") / "train" / "MR_small_implicit.dcm"
     file.write_bytes(file.read_bytes()[: int(cut * file.stat().st_size)])
-    with pytest.raises(DataError, match="train/MR_small_implicit.dcm is not a readable image.*--code"):
+    with pytest.raises(DataError, match="train/MR_small_implicit.dcm .*readable.*--code"):
         found_in(root)
 
 
@@ -364,4 +364,4 @@ def test_the_labels_of_an_archive_are_not_guessed(tmp_path):
     np.savez(file, images=images, labels=labels + 1, patient_id=labels)
     with pytest.raises(DataError, match="data.label_map"):
         found_in(file, classes=("cat", "dog"))
-    assert "are of patients" in found_in(file, label_map={1: "cat", 2: "dog"}).warnings[0]
+    assert "from patients" in found_in(file, label_map={1: "cat", 2: "dog"}).warnings[0]

@@ -226,7 +226,7 @@ def test_the_patients_of_headers_go_before_a_column_of_their_visits(root):
         save_dicom(root / f"{n}.dcm", noise(n), PatientID=f"P{n // 2}")
     (root / "labels.csv").write_text("file,label,case\n" + "".join(f"{n}.dcm,{n // 20},{n}\n" for n in range(40)))
     confirmed(root, {"group_by": "PatientID"})
-    assert pairs_are_whole(root) and "of patients who" in found_in(root, group_by="case").warnings[0]
+    assert pairs_are_whole(root) and "from patients who" in found_in(root, group_by="case").warnings[0]
 
 
 def test_an_unused_column_that_repeats_as_a_patients_is_named(root):
@@ -238,7 +238,7 @@ def test_an_unused_column_that_repeats_as_a_patients_is_named(root):
 
 def test_patients_that_a_setting_splits_are_named(root):
     listed(root, "file,label,patient_id", [(f"{n}.png", "a", n // 10) for n in range(20)])
-    assert found_in(root, group_by="none").warnings[0].startswith("2 of 2 test images are of patients")
+    assert found_in(root, group_by="none").warnings[0].startswith("2 of 2 test images are from patients")
 
 
 def test_the_arrays_of_an_archive_are_columns(tmp_path):

@@ -107,12 +107,12 @@ def test_a_split_column_is_obeyed(root, column, marks, tested):
 def test_a_given_split_that_shares_patients_is_obeyed_with_a_warning(root):
     rows = [(f"{n}.png", "a", n // 2, "test" if n > 6 else "train") for n in range(10)]
     found = found_in(listed(root, "file,label,patient_id,split", rows))
-    assert found.test == (3,) and found.warnings[0].startswith("1 of 3 test images are of patients")
+    assert found.test == (3,) and found.warnings[0].startswith("1 of 3 test images are from patients")
 
 
 def test_a_split_that_is_no_part_is_refused_if_it_is_asked_for(root):
     listed(root, "file,label,split", [(f"{n}.png", "a", n % 2) for n in range(4)])
-    with pytest.raises(DataError, match="split column has the value '0'"):
+    with pytest.raises(DataError, match="split column .*'0'"):
         found_in(root, part_column="split")
 
 

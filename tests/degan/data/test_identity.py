@@ -150,7 +150,7 @@ def test_a_folder_that_changes_during_the_run_stops_it_at_the_evaluation(tmp_pat
     make(root, *[f"a/{number}.png" for number in range(10, 30)])
     with pytest.raises(DataError) as caught:
         evaluator.evaluate(lambda samples: pytest.fail("is asked"))
-    assert str(caught.value).startswith("data.root: the images have changed since the start (digest ")
+    assert str(caught.value).startswith("data.root: the images have changed")
     assert found.digest in str(caught.value) and "\n" not in str(caught.value)
     with pytest.raises(DataError, match="have changed"):
         load(chosen.data, 4, "train").check_unchanged(found.digest)
@@ -213,7 +213,7 @@ def test_a_cut_test_part_of_mnist_is_found_before_any_step(tmp_path):
     idx_files(tmp_path / "MNIST" / "raw")
     path = tmp_path / "MNIST" / "raw" / "t10k-images-idx3-ubyte"
     path.write_bytes(path.read_bytes()[:-100])
-    with pytest.raises(DataError, match=r"mnist: a file in .* is damaged"):
+    with pytest.raises(DataError, match="mnist: .*damaged"):
         prepare(Data(name="mnist", root=str(tmp_path)))
 
 

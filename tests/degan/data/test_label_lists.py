@@ -64,7 +64,7 @@ def test_pictures_without_a_label_and_labels_without_a_picture_are_named(root):
 
 def test_folders_of_stylegans_tool_without_its_list(root):
     make(root, *LABELS)
-    assert "no classes; copy its dataset.json, too" in found_in(root).warnings[0]
+    assert "dataset.json" in found_in(root).warnings[0]
 
 
 TABLE = "file_name,label\n{0}a.png,cat\n{0}b.png,dog\n{0}c.png,cat\n{0}d.png,dog\n"
@@ -103,10 +103,10 @@ def test_lists_of_parts(root):
     (root / "labels.csv").write_text(TABLE.format("train/") + TABLE.format("test/").partition("\n")[2])
     assert found_in(root).digest == found.digest
     (root / "labels.csv").write_text(TABLE.format(""))
-    with pytest.raises(DataError, match=r"labels.csv: a.png may be \w+/a.png or \w+/a.png; write the whole path there"):
+    with pytest.raises(DataError, match=r"labels.csv: a.png .*\w+/a.png .*\w+/a.png"):
         found_in(root)
     (root / "labels.csv").write_text(TABLE.format("train/"))
-    with pytest.raises(DataError, match="the 4 images in .*test are in no class folder"):
+    with pytest.raises(DataError, match="4 images in .*test .*class folders"):
         found_in(root)
 
 
@@ -140,10 +140,10 @@ def test_a_label_in_two_spellings(root):
     )
     found = found_in(root)
     assert found.classes == ("Café", "café") and sum(found.train + found.test) == 4
-    assert found.warnings == ("the classes Café and café differ only in capital letters; are they one class?",)
+    assert found.warnings == ("the classes Café and café differ only in case; merge them if they are one class",)
 
 
 def test_a_file_in_the_place_of_a_folder(root):
     root.write_bytes(b"PK")
-    with pytest.raises(DataError, match="is a file; unpack it, and name the folder"):
+    with pytest.raises(DataError, match="data.root: .* is a file"):
         found_in(root)

@@ -122,7 +122,8 @@ def test_classes_with_the_same_sub_folders_are_told(tmp_path):
     root = make(tmp_path / "data", *paths)
     (text,) = found_in(root).warnings
     assert text == (
-        "the classes first, second all have the same sub-folders (cat, dog); are they parts, and these the classes?"
+        "the classes first, second all have the same sub-folders (cat, dog); check whether they are parts, with the "
+        "sub-folders as the classes"
     )
     make(root, "second/owl/1.png")
     assert found_in(root).warnings == ()
@@ -152,9 +153,9 @@ def test_a_flat_test_folder_gives_way_to_a_sorted_validation_part(tmp_path):
 @pytest.mark.parametrize(
     ("files", "words"),
     [
-        (("train/a/1.png", "train/b/1.png", "test/1.png"), ("1 images in ROOT/test are in no class", "(a, b)")),
-        (("train/a/1.png", "extra/a/1.png"), ("ROOT/train looks like", "ROOT/extra beside it")),
-        (("train/a/1.png", "test/a/1.png", "more/1.png"), ("ROOT/more beside it",)),
+        (("train/a/1.png", "train/b/1.png", "test/1.png"), ("1 images in ROOT/test are not in class", "(a, b)")),
+        (("train/a/1.png", "extra/a/1.png"), ("ROOT/train looks like", "ROOT/extra next to it")),
+        (("train/a/1.png", "test/a/1.png", "more/1.png"), ("ROOT/more next to it",)),
         (("bus/1.png", "car/1.png", "train/1.png"), ("ROOT/bus and ROOT/car", "rename the first if it is a class")),
         (("train/a/1.png", "Training/a/1.png"), ("ROOT/Training and ROOT/train could be the same part",)),
         (("train/a/1.png", "val/a/1.png", "valid/a/1.png"), ("ROOT/val and ROOT/valid could be the same part",)),
@@ -166,9 +167,9 @@ def test_a_flat_test_folder_gives_way_to_a_sorted_validation_part(tmp_path):
         (("day/train/a/1.png", "night/train/a/1.png"), ("ROOT/day/train looks like", "(day, night)")),
         (("a/1.png", "a/2.png", "b/2024/val/1.png"), ("ROOT/b/2024/val looks like a part", "(a, b)")),
         (("train/train/a/1.png", "train/val/a/1.png"), ("ROOT/train/train and ROOT/train/val", "within the part")),
-        (("trainA/1.png", "trainB/1.png", "testA/1.png"), ("ROOT/trainB beside it",)),
+        (("trainA/1.png", "trainB/1.png", "testA/1.png"), ("ROOT/trainB next to it",)),
         (("trainA/1.png", "trainB/1.png", "testA/1.png", "testB/1.png"), ("ROOT/trainA and ROOT/trainB could be",)),
-        (("cats_train/1.png", "cats_test/1.png", "dogs/1.png"), ("ROOT/dogs beside it",)),
+        (("cats_train/1.png", "cats_test/1.png", "dogs/1.png"), ("ROOT/dogs next to it",)),
         (("train/a/1.png", "test/b/1.png"), ("there is no class 'b' in ROOT/train (it has a)",)),
         (("a/1.npy",), ("has no images", "1 suffix .npy", "--code")),
         (("a/1.png",), ("leaves no images for testing",)),
@@ -228,7 +229,7 @@ def test_a_class_that_is_lost_to_its_suffix_is_a_warning(tmp_path):
     (tmp_path / "b" / "inner" / "1.heic").touch()
     found = found_in(tmp_path)
     assert found.left_out["folder without images, but with other files"] == (1, "b")
-    assert found.warnings == ("1 folders in the place of a class have no images, but other files (b)",)
+    assert found.warnings == ("1 class folders have other files but no images (b)",)
 
 
 def test_suffixes_that_are_numbers_are_one_reason(tmp_path):
@@ -278,18 +279,18 @@ def test_links_to_folders_and_files_are_followed(tmp_path):
 def test_a_class_that_is_a_link_to_nothing_stops(tmp_path):
     make(tmp_path, "a/1.png", "a/2.png")
     (tmp_path / "b").symlink_to(tmp_path / "unmounted")
-    assert "ROOT/b is a link to nothing in the place of a folder" in refusal(tmp_path)
+    assert "ROOT/b is a broken link" in refusal(tmp_path)
     (tmp_path / "b").unlink()
     (tmp_path / "b").mkdir()
     (tmp_path / "b" / "1.png").symlink_to("nothing")
-    assert "ROOT/b has no images, but 1 links to nothing (b/1.png)" in refusal(tmp_path)
+    assert "1 broken links (b/1.png)" in refusal(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["n02.fox", "dr. who", "v1.0"])
 def test_a_lost_class_with_a_dot_in_its_name_stops(tmp_path, name):
     make(tmp_path, "a/1.png", "a/2.png")
     (tmp_path / name).symlink_to(tmp_path / "unmounted")
-    assert f"ROOT/{name} is a link to nothing in the place of a folder" in refusal(tmp_path)
+    assert f"ROOT/{name} is a broken link" in refusal(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["labels.CSV", "readme.txt", "1.png", "2.JPG", "all.tar.gz"])
@@ -302,7 +303,7 @@ def test_a_lost_file_beside_the_classes_is_left_out(tmp_path, name):
 def test_a_part_that_is_a_link_to_nothing_stops(tmp_path):
     make(tmp_path, "train/a/1.png", "train/a/2.png")
     (tmp_path / "test").symlink_to(tmp_path / "unmounted")
-    assert "ROOT/test is a link to nothing" in refusal(tmp_path)
+    assert "ROOT/test is a broken link" in refusal(tmp_path)
 
 
 # --- what cannot be read -------------------------------------------------------------------------

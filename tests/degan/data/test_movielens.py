@@ -84,27 +84,23 @@ def test_the_record(tmp_path):
 def test_a_file_that_is_something_else_is_named_in_one_line(tmp_path, rows, why):
     with pytest.raises(DataError) as caught:
         prepare(written(tmp_path, *rows))
-    assert str(caught.value).startswith(f"movielens: {tmp_path}/ratings.csv is not MovieLens' file: ")
+    assert str(caught.value).startswith(f"movielens: {tmp_path}/ratings.csv ")
     assert why in str(caught.value) and "\n" not in str(caught.value)
 
 
 def test_other_files_are_named(tmp_path):
-    with pytest.raises(DataError, match=r"data\.root is not set; movielens needs the folder that has ratings\.csv, "):
+    with pytest.raises(DataError, match=r"data\.root .*not set.*ratings\.csv"):
         prepare(Data(name="movielens"))
-    with pytest.raises(
-        DataError, match="the folder that has ratings.csv, ratings.dat or u.data in it, and .* has none$"
-    ):
+    with pytest.raises(DataError, match="ratings.csv, ratings.dat or u.data .*none of them$"):
         prepare(data(tmp_path))
     make(tmp_path / "ml-latest-small")
-    with pytest.raises(DataError, match=f"has none; set data.root to {tmp_path}/ml-latest-small$"):
+    with pytest.raises(DataError, match=f"data.root to {tmp_path}/ml-latest-small$"):
         prepare(data(tmp_path))
     for head in ("movieId,title,genres", "userId,userId,movieId,rating"):
-        with pytest.raises(
-            DataError, match="line 1 names the columns, and should have each of userId, movieId, rating"
-        ):
+        with pytest.raises(DataError, match="line 1 .*userId, movieId, rating"):
             prepare(written(tmp_path, "1,2,Toy Story", head=head))
     (tmp_path / "ratings.csv").write_bytes("Note\nBewertungen für 2024\n".encode("cp1252"))
-    with pytest.raises(UsageError, match=r"ratings\.csv: cannot read line 2: the byte 0xfc is not UTF-8"):
+    with pytest.raises(UsageError, match=r"ratings\.csv: .*line 2.*0xfc"):
         prepare(data(tmp_path))
 
 

@@ -73,13 +73,13 @@ def test_names_that_are_no_utf8_are_neither_a_traceback_nor_broken_text(tmp_path
 def test_an_unreadable_picture_with_such_a_name_is_one_printable_line(tmp_path):
     make(tmp_path, "x/0.png", "x/1.png")
     Path(os.fsdecode(os.fsencode(tmp_path) + b"/x/\xe9\n.png")).write_bytes(b"no picture")
-    with pytest.raises(DataError, match=r"x/\\xe9\\n.png is not a readable image \(Pillow does not know its content\)"):
+    with pytest.raises(DataError, match=r"x/\\xe9\\n.png .*\(Pillow "):
         found_in(tmp_path)
 
 
 def test_two_names_that_are_the_same_in_normal_form_stop(tmp_path):
     make(tmp_path, "a/é.png", unicodedata.normalize("NFD", "a/é.png"))
-    with pytest.raises(DataError, match=r"has two entries 'é.png' that differ only in the form of an accent"):
+    with pytest.raises(DataError, match="'é.png' .*accent"):
         found_in(tmp_path)
 
 

@@ -131,20 +131,20 @@ def test_points_as_plain_numbers():
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        (5, "your dataset is a int; expected a dataset with a length"),
-        ("/data/mine", "your data is the name /data/mine; for a folder of images set data: {name: folder, root"),
+        (5, "a int; .*__len__"),
+        ("/data/mine", "path /data/mine.*name: folder"),
         (iter(PAIRS), "your dataset is a list_iterator; expected a dataset"),
         ([], "your dataset has no samples"),
-        (tuple(PAIRS[:2]), "your dataset has 2 samples; with so few none can be held out for testing"),
+        (tuple(PAIRS[:2]), "2 samples.*at least 3"),
         ((TensorDataset(FIRST),) * 3, r"your data has 3 datasets; expected one, \(train, test\), or"),
-        ((PICTURES, LABELS[:5]), "your data has 12 samples, and 5 labels"),
+        ((PICTURES, LABELS[:5]), "12 samples but 5 labels"),
         (
             {"picture": PICTURES, "image": PICTURES},
-            "your data has picture, image; expected one image, and one label or",
+            "picture, image; .*one image",
         ),
-        ([{"photo": 1}] * 5, "sample [0-9] cannot be used: it has photo; expected one image, and one label or none"),
-        ([{"image": FIRST[0], "fine_label": 1, "coarse_label": 0}] * 5, "one label or none"),
-        ((PAIRS, [(FIRST[0, :, :5], 0)]), "test samples are 3 x 5 x 13, and the training samples are 3 x 9 x 13"),
+        ([{"photo": 1}] * 5, "sample [0-9] .*has photo; .*one image"),
+        ([{"image": FIRST[0], "fine_label": 1, "coarse_label": 0}] * 5, "data.label_column: fine_label"),
+        ((PAIRS, [(FIRST[0, :, :5], 0)]), "test .*3 x 5 x 13.*training .*3 x 9 x 13"),
     ],
 )
 def test_other_forms_are_one_line(given, line):
@@ -199,7 +199,7 @@ def test_names_as_labels_are_numbered_in_their_order_over_both_parts():
 def test_without_labels_there_is_one_class():
     assert classes_of([None, None]) == (("0",), [0, 0])
     data_set = of_datasets([Named([1, 0]), Named([None, None])])
-    assert "the test samples have no labels; all are taken for 0" in data_set.record("own").warnings
+    assert "the test samples have no labels, so all are treated as class 0" in data_set.record("own").warnings
 
 
 @pytest.mark.parametrize(
@@ -239,10 +239,10 @@ def test_names_among_the_features_of_hugging_face_and_a_number_of_classes():
         ([0, [0.3, 0.7]], {}, r"sample 1 has the label \[0.3, 0.7\]; expected a class's number or name, or a one-hot"),
         ([0, np.ones((9, 9))], {}, r"sample 1 has the label \[\[1. 1. .*\.\.\.; expected"),
         ([0, np.nan], {}, "sample 1 has the label nan; expected"),
-        ([0, None], {}, "sample 1 cannot be used: its label is None, and that of the first is 0"),
-        (["cat", "cow"], {"classes": ["cat", "dog"]}, "has the label cow, and its classes are cat, dog"),
-        ([0, 1], {"classes": {"cat", "dog"}}, "are a set, which has no order; give a list"),
-        ([0, 1], {"classes": {"cat": 3, "dog": 7}}, "expected a name for each number from 0"),
+        ([0, None], {}, "sample 1 .*label is None.* 0"),
+        (["cat", "cow"], {"classes": ["cat", "dog"]}, "label cow.* cat, dog"),
+        ([0, 1], {"classes": {"cat", "dog"}}, "classes are a set"),
+        ([0, 1], {"classes": {"cat": 3, "dog": 7}}, "index from 0 to 1"),
     ],
 )
 def test_labels_and_names_that_do_not_fit_are_one_line(labels, names, line):
@@ -270,7 +270,7 @@ def test_a_file_of_hdf5():
     [
         ((PAIRS, PAIRS), "the test samples are the training samples"),
         ((PICTURES, LABELS + 1), "no sample is of class 0; labels count from 0"),
-        ((PICTURES, [f"patient {number}" for number in range(COUNT)]), "each sample has a label of its own"),
+        ((PICTURES, [f"patient {number}" for number in range(COUNT)]), "every sample has a different label"),
     ],
 )
 def test_parts_and_labels_that_are_probably_wrong_are_told(given, line):

@@ -89,7 +89,7 @@ def test_a_test_part_that_lacks_a_class_keeps_the_numbers_of_the_training_part(r
     assert torch.equal(labels, inputs[:, 0].long() - 1)
 
     user_code.give({role: head, "dataset": (listing("a", "bb"), listing("bb", "ccc"))})
-    with pytest.raises(UsageError, match="other classes"):
+    with pytest.raises(UsageError, match="different classes"):
         dataset(Data(name="own"))
 
 

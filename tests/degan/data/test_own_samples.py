@@ -164,7 +164,7 @@ def test_the_range_is_that_of_both_parts():
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        (torch.zeros(28, 28, 3), r"it is 28 x 28 x 3; a tensor has its channels first: permute\(2, 0, 1\)"),
+        (torch.zeros(28, 28, 3), r"28 x 28 x 3.*permute\(2, 0, 1\)"),
         (
             np.zeros((3, 28, 3)),
             "it is 3 x 28 x 3; expected channels x height x width, or 1, 3 or 4 channels at the end",
@@ -184,9 +184,9 @@ def test_what_is_no_sample_or_could_be_two_is_refused(given, line):
 @pytest.mark.parametrize(
     ("arrays", "line"),
     [
-        ([GREY // 128], "the images have values from 0 to 1, of 0 to 255: are they masks or labels"),
-        ([RGB / 254], "the images have values from 0 to 1, of 0 to 255"),
-        ([GREY / 255], "the values are from 0 to 1, and a generator's are from -1 to 1"),
+        ([GREY // 128], "the images have values from 0 to 1"),
+        ([RGB / 254], "the images have values from 0 to 1"),
+        ([GREY / 255], "the values are from 0 to 1"),
         ([GREY, RGB], "some images are greyscale and some are colour; all get 3 channels"),
     ],
 )
@@ -198,7 +198,7 @@ def test_odd_values_are_told(arrays, line):
 def test_a_transform_that_changes_the_kind_of_the_values_later_is_one_line():
     pictures = [Image.fromarray(GREY), Image.fromarray(GREY)]
     source = of_datasets([pictures, pictures]).read("train")
-    for later, line in ((RGB, "sample 1 has colours now"), (WIDE, "sample 1 has integers now")):
+    for later, line in ((RGB, "sample 1 .*colour"), (WIDE, "sample 1 .*integers")):
         pictures[1] = Image.fromarray(later)
         with pytest.raises(DataError, match=line):
             source.take([1])

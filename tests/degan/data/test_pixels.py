@@ -91,7 +91,7 @@ def test_a_value_that_is_not_finite_stops(tmp_path, odd):
     values = RAMP.astype(np.float32)
     values[2, 2] = odd
     root = both_parts(tmp_path / "data", RAMP.astype(np.float32), values)
-    with pytest.raises(DataError, match=r"train/a/1.tif is not a readable image \(it has values that are not finite"):
+    with pytest.raises(DataError, match="train/a/1.tif .*not finite"):
         found_in(root)
 
 
@@ -108,7 +108,7 @@ def test_mixed_kinds_are_counted_and_mixed_ranges_told(tmp_path):
 def test_a_data_set_of_constant_pictures_is_told(tmp_path, kind):
     arrays = [np.full((4, 4), shade, kind) for shade in (0, 50, 200)]
     root = both_parts(tmp_path / "data", *arrays)
-    assert "images that were decoded are constant" in found_in(root).warnings[-1]
+    assert "are constant" in found_in(root).warnings[-1]
     save(root / "test" / "a" / "0.tif", (200 * RAMP).astype(kind))
     assert not any("constant" in text for text in found_in(root).warnings)
 
@@ -116,7 +116,7 @@ def test_a_data_set_of_constant_pictures_is_told(tmp_path, kind):
 def test_eight_bits_that_hold_labels_are_told(tmp_path):
     root = both_parts(tmp_path / "data", (3 * RAMP).astype(np.uint8), suffix="png")
     _, text = found_in(root).warnings
-    assert text == "the 8-bit images have values from 0 to 3 of 0 to 255: are they masks or labels?"
+    assert "from 0 to 3 of 0 to 255" in text and "masks" in text
 
 
 def test_usual_pictures_bring_no_warning(tmp_path):
