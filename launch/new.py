@@ -53,7 +53,7 @@ TEXTS = {
     "window": "the value range, from black to white, of images with more than 8 bits",
     "group_by": "the column, the DICOM field or `folder` that identifies the patient",
     "exclude": "files and folders that are not read: [scouts, '*_old.png']",
-    "masks": "the segmentation masks, which are no samples: ['*_mask.png']; [] if there are none",
+    "masks": "the segmentation masks, which are not samples: ['*_mask.png']; [] if there are none",
     "part_folders": "the folders of the parts: {train: A, test: B}; {} if no folder is a part",
     "file_column": "the column that names the images",
     "part_column": "the column that says train, valid or test, or `none`",
@@ -75,8 +75,8 @@ TEXTS = {
     "baseline": "at the end each worker compares training alone with training together",
     "personal": "at the end each worker chooses its own model on its validation data; it never leaves",
     "shrinkage": "how far the covariance of the features is moved towards the identity",
-    "fine_tune": "train the whole network on from the discriminant; raise run.steps and mode.local_steps too",
-    "symmetry": "the flips and turns that change no class, which lower the noise",
+    "fine_tune": "fine-tune the whole network from the discriminant; raise run.steps and mode.local_steps too",
+    "symmetry": "the flips and rotations that preserve the class, which lower the noise",
     "epsilon": "what this run spends on each patient; smaller is more private",
     "delta": "keep it well below 1 / the number of patients",
     "budget": "the most that all runs may spend on this site's data; null is epsilon",
@@ -157,7 +157,7 @@ def run(
     if minutes is not None and not 0 < minutes < math.inf:
         raise UsageError(f"--minutes {minutes:g}: expected a number above 0, such as 60")
     if classify and data == "movielens":
-        raise UsageError("--classify: movielens has ratings, for which the file has a recommender; leave it out")
+        raise UsageError("--classify: movielens has ratings, so the file gets a recommender instead; leave it out")
     if (classify or epsilon is not None) and root is not None and isinstance(data, Unchosen):
         data = "folder"
     if (classify and data not in POINTS or epsilon is not None) and isinstance(mode, Unchosen):
@@ -187,7 +187,7 @@ def run(
         if proposed and hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
         elif proposed:
-            log.warn(f"warning: {path} has the guesses as settings; check data.{', data.'.join(proposed)}")
+            log.warn(f"warning: the guesses are written to {path} as settings; check data.{', data.'.join(proposed)}")
             given |= proposed
         blocks["data"] |= given
         text = "".join(f"# {line}\n" for line in lines) + experiment_text(
@@ -238,7 +238,9 @@ def _private_text(
         if proposed and on_hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
         elif proposed:
-            log.warn(f"warning: {SETTINGS} has the guesses as settings; check data.{', data.'.join(proposed)}")
+            log.warn(
+                f"warning: the guesses are written to {SETTINGS} as settings; check data.{', data.'.join(proposed)}"
+            )
         data = blocks["data"] | ({} if on_hosts else proposed) | data
     elif is_folder and not (on_hosts and {"classes", "channels"} <= data.keys()):
         fix = ", or declare them with --set data.classes=[A,B] --set data.channels=3" * on_hosts
@@ -250,7 +252,7 @@ def _private_text(
     kinds = {field.name: _structs(field.type) for field in top.fields}
     (network,) = [struct for struct in kinds[block] if struct.tag == "private"]
     lines = [
-        "# A degan experiment with differential privacy; see docs/epsilon.md. All in this file counts as public.",
+        "# A degan experiment with differential privacy; see docs/epsilon.md. This whole file counts as public.",
         '# A line "#key: value" is a default. To change it, remove the "#".',
         "",
         *_lines(top, {"name": name, "peers": peers}, ("name", "peers", "device")),
@@ -319,7 +321,7 @@ def _recipe(
     command = [sys.executable, "-m", "degan.worker.recipe", *words]
     done = processes.run(command, environment=processes.environment_for_degan())
     if done.code:
-        raise processes.failure("looking at the images", done.code, done.errors.splitlines())
+        raise processes.failure("inspecting the images", done.code, done.errors.splitlines())
     recipe = json.loads(done.output)
     lines = "\n".join(recipe["lines"]).splitlines()
     log.show("\n".join(lines))

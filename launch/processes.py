@@ -128,7 +128,7 @@ def words_of(option: str, text: str) -> list[str]:
     try:
         return shlex.split(text)
     except ValueError as error:
-        raise UsageError(f"{option} {text}: {str(error).lower()}; write it as for a shell") from None
+        raise UsageError(f"{option} {text}: {str(error).lower()}; quote it as you would for a shell") from None
 
 
 def environment_for_degan(one_thread: bool = False) -> dict[str, str]:

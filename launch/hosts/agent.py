@@ -83,7 +83,7 @@ def prepare(name: str, folder: str | None) -> dict[str, Any]:
         folder = tempfile.mkdtemp(prefix=f"{name}-", dir=home)
         (Path(folder) / "run").mkdir()
     elif not (Path(folder) / "run").is_dir():
-        raise UsageError(f"{folder} is gone, so the run cannot resume there")
+        raise UsageError(f"{folder} no longer exists, so the run cannot resume there; start a new run")
     else:
         # A launcher that was killed leaves its processes running.
         end(folder, is_done=False)
@@ -98,7 +98,7 @@ def start_redis(folder: str, program: str, password: str, port: int = 0) -> dict
         with socket.create_server(("", port)) as free:
             port = free.getsockname()[1]
     except OSError as error:
-        raise UsageError(f"port {port} cannot be used: {error.strerror}; name another one, or none") from None
+        raise UsageError(f"port {port} cannot be used: {error.strerror}; choose another port, or omit it") from None
     conf = nodes.plain_conf(port, password) + f'daemonize no\ndir "{home}"\n'
     write_whole(home / "redis.conf", conf, mode=PRIVATE)
     # A scheduler sends the workers' checkpoint signal to all processes of a job, so Redis must ignore it.

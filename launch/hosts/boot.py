@@ -85,7 +85,7 @@ def main(packages: str) -> None:
     """Exec the agent. `packages` is the folder for a degan that the launcher supplies, or empty."""
     if sys.version_info < OLDEST:
         version = ".".join(map(str, sys.version_info[:2]))
-        tell(1, error="Python " + version + " is too old for degan; name another one by --python")
+        tell(1, error="Python " + version + " is too old for degan; choose another one with --python")
         return
     folders = [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
     folders = [folder for folder in folders if not holds_others(folder)]

@@ -47,7 +47,7 @@ class Authority:
         authority = cls.__new__(cls)
         authority._begin, authority.until = now - LEEWAY, now + datetime.timedelta(days=days)
         loaded = serialization.load_pem_private_key(key, None)
-        assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module has made it"
+        assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module creates only EC keys"
         authority._key, authority._name = loaded, x509.load_pem_x509_certificate(certificate).subject
         authority.certificate, authority.key = certificate, key
         return authority

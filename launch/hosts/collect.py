@@ -165,7 +165,7 @@ def _check_same(first: Part, other: Part) -> None:
         raise UsageError(f"{both}: the classes of their data differ ({SHARDS})")
     digests = _digests(first), _digests(other)
     if mine.get("data.split.kind") != "own" and digests[0] and digests[1] and digests[0] != digests[1]:
-        raise UsageError(f"{both}: their workers have found different data (the digest in wN/{DATA})")
+        raise UsageError(f"{both}: their workers have found different data (see the digest in wN/{DATA})")
 
 
 def _digests(part: Part) -> set[str]:
@@ -187,8 +187,8 @@ def _choose(parts: Sequence[Part]) -> dict[int, Part]:
             shorter, longer = sorted((known, part), key=lambda each: len(each.stats[number]))
             if longer.stats[number][: len(shorter.stats[number])] != shorter.stats[number]:
                 raise UsageError(
-                    f"worker {number} is in {known.folder} and in {part.folder} with different records; "
-                    "leave out the folder that is not of this run, or that is older"
+                    f"worker {number} is in {known.folder} and in {part.folder} with different records; leave out the "
+                    "folder that is older or belongs to another run"
                 )
             chosen[number] = part if _progress(part, number) > _progress(known, number) else known
     return dict(sorted(chosen.items()))
@@ -347,7 +347,7 @@ def _summary(joined: Run, chosen: Mapping[int, Part]) -> list[str]:
 def _unreadable(parts: Sequence[Part]) -> list[str]:
     """Report the unreadable lines that the new metrics.jsonl omits. All other files are copied completely."""
     return [
-        f"{part.folder / METRICS}: {many(part.run.unreadable[METRICS], 'line')} could not be read and not taken"
+        f"{part.folder / METRICS}: {many(part.run.unreadable[METRICS], 'line')} could not be read, and will be missing"
         for part in parts
         if METRICS in part.run.unreadable
     ]

@@ -45,7 +45,7 @@ def hosts_of(given: str, python: str, ssh: str, brings_code: bool = False) -> li
             host.address, host.port = _address(words["address"], where)
         hosts.append(by_target.setdefault(target, host))
     if not hosts:
-        raise UsageError(f"--hosts {given}: names no host")
+        raise UsageError(f"--hosts {given}: names no host; list at least one")
     return hosts
 
 
@@ -77,6 +77,6 @@ def _lines_of_hosts(given: str) -> list[tuple[int, str]]:
     if title.lower() in _TITLES:
         raise UsageError(
             f"--hosts {given}, line {number}: {title!r} looks like the title of a column; remove the line, or write "
-            f"ssh://{title} for a host of this name"
+            f"ssh://{title} for a host with this name"
         )
     return filled

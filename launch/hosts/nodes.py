@@ -66,7 +66,9 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
     """
     if isinstance(experiment.peers, int):
         if not hosts:
-            raise UsageError("peers: a number names no hosts; give --hosts host0,host1,... or list them in `peers`")
+            raise UsageError(
+                "peers: is a number, so it names no hosts; give --hosts host0,host1,... or list them in `peers`"
+            )
         nodes = [_node(f"redis://{host}", f"--hosts {host}") for host in hosts]
     else:
         nodes = [_node(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
@@ -77,7 +79,7 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
                 for node, one, host in zip(nodes, given, hosts, strict=True)
             ]
     if hosts and len(hosts) != experiment.places:
-        raise UsageError(f"--hosts: {len(hosts)} hosts for {experiment.places} workers")
+        raise UsageError(f"--hosts: {len(hosts)} hosts for {experiment.places} workers; give one host per worker")
     return nodes
 
 

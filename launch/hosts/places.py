@@ -41,7 +41,10 @@ def write(run: Path, hosts: Sequence[Host], folders: Mapping[str, str]) -> None:
 def _read(run: Path) -> dict[str, Any]:
     by_target = read_object(run / FILE)
     if not all(isinstance(one, dict) and one.keys() == KEYS for one in by_target.values()):
-        raise UsageError(f"{run / FILE} is damaged, or of another version of degan; delete it, and the run ends here")
+        raise UsageError(
+            f"{run / FILE} is damaged, or from another version of degan; delete it to keep only the local copy of the "
+            "run"
+        )
     return by_target
 
 

@@ -64,17 +64,17 @@ def _problem(address: str, port: int, password: str) -> str:
 
 # --- on the launcher ------------------------------------------------------------------------------
 
-ADDRESS = "give the address that the hosts use: a line `{target} address=ADDRESS` in the file of --hosts"
-PORT = "open a port there for all hosts, and name it: a line `{target} address=ADDRESS:PORT` in the file of --hosts"
+ADDRESS = "set the address that the hosts should use, with a line `{target} address=ADDRESS` in the --hosts file"
+PORT = "open a port there for all hosts, and set it with a line `{target} address=ADDRESS:PORT` in the --hosts file"
 # Ordered by how far a message gets.
 CAUSES = {
-    "unknown": ("the name is not found there", ADDRESS),
+    "unknown": ("the host name cannot be resolved there", ADDRESS),
     "refused": ("connection refused, by another machine or a firewall", PORT),
     "stranger": ("another server answers there", ADDRESS),
     "no way": ("no route to that host, or a firewall blocks it", PORT),
     "silent": (f"no answer within {TIMEOUT_S:.0f} s, as behind a firewall", PORT),
     "large": (
-        "small messages arrive and large ones do not: a tunnel on the way takes smaller packets",
+        "small messages arrive but large ones do not: a tunnel in between has a smaller MTU",
         "set a smaller MTU on both hosts, as in: ip link set dev DEVICE mtu 1280",
     ),
 }
@@ -104,7 +104,7 @@ def address_of(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port
     cause, fix = CAUSES[problem]
     whose = "its own Redis" if asking is host else f"the Redis of {host.target}"
     raise UsageError(
-        f"{asking.target} does not reach {whose} at {address}, port {port}: {cause}; {fix.format(target=host.target)}"
+        f"{asking.target} cannot reach {whose} at {address}, port {port}: {cause}; {fix.format(target=host.target)}"
     )
 
 

@@ -45,7 +45,9 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     places = nodes.nodes_of(experiment, hosts_in(hosts))
     folder = Path(out).absolute()
     if not str(folder).isprintable():
-        raise UsageError(f"--out {folder}: the commands to type have this path, so name one of printable UTF-8")
+        raise UsageError(
+            f"--out {folder}: this path appears in the commands to run, so it must be printable UTF-8; choose another"
+        )
     _check_free(folder, len(places))
     # The settings are checked before anything is written.
     security = {"folder": f"{folder}/w{{worker}}"}
@@ -110,5 +112,7 @@ def _instructions(folder: Path, places: Sequence[nodes.Node], until: datetime.da
         )
         lines.append(f"  {server}")
         lines.append(f"  python -m degan.worker {worker} --config {at}/{SETTINGS}")
-    lines.append(f"{folder / CA_KEY} could make more workers: keep it here, or delete it; copy it nowhere")
+    lines.append(
+        f"{folder / CA_KEY} can issue certificates for more workers: keep it here or delete it, and never copy it"
+    )
     return lines

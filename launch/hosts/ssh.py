@@ -33,11 +33,11 @@ START_S, ANSWER_S = 90.0, 600.0
 END_S = 5.0
 # ssh's exit code for a failed connection; otherwise it returns the command's.
 SSH_FAILED = 255
-SILENT = "it exited without output; does its ~/.bashrc end the shell, or send the output elsewhere?"
+SILENT = "it exited without output; check that its ~/.bashrc does not end the shell or redirect the output"
 FIXES = {
     "Permission denied": "set up login without a password: ssh-copy-id {target}",
-    "Host key verification failed": "log in by hand once, and look at its key: ssh {target}",
-    "timed out": "is it up, does a firewall drop packets, or does a tunnel take smaller ones only (a lower MTU helps)?",
+    "Host key verification failed": "log in by hand once, and verify its key: ssh {target}",
+    "timed out": "check that it is up, that no firewall drops packets, and that no tunnel needs a lower MTU",
 }
 
 
@@ -206,8 +206,8 @@ class Host:
             if not is_late.is_set():
                 raise
             words = str(error).removeprefix(f"{self.target}: ")
-            said = "" if words == SILENT else f"; its last words: {words}"
-            fix = "does its ~/.bashrc start another shell, or wait for input?"
+            said = "" if words == SILENT else f"; its last output: {words}"
+            fix = "check that its ~/.bashrc does not start another shell or wait for input"
             raise LostError(f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{said}") from None
         except ValueError:
             self.cut()
@@ -246,9 +246,9 @@ class Host:
         why = (ours or lines or [SILENT])[-1].strip()
         is_of_ssh = agent.returncode == SSH_FAILED
         if not is_of_ssh and any(words in why for words in ("No module named", "not found", "No such file")):
-            why = f"{self.python} has no degan there ({why}); install it, or name another --python"
+            why = f"{self.python} has no degan there ({why}); install it, or choose another --python"
         if "JSONDecodeError" in why:
             # An agent that predates the framing mistakes the line for the shell for a request.
-            why = f"{self.python} has an older degan there; install {package.version()}, as here"
+            why = f"{self.python} has an older degan there; install {package.version()}, the version on this machine"
         fixes = [fix.format(target=self.target) for words, fix in FIXES.items() if is_of_ssh and words in why]
         return "; ".join([why, *fixes])

@@ -146,7 +146,7 @@ def experiment_of(file: str | None, workers: int | None, overrides: Sequence[str
     more = [f"peers={workers}"] if workers is not None else []
     experiment = degan.settings.load(file, [*overrides, *more], code=code)
     if experiment.is_script and not code_option.is_script(code):
-        raise UsageError("classifier.name: script trains by your own script; give its file with --script FILE")
+        raise UsageError("classifier.name: script needs your own training script; give its file with --script FILE")
     if experiment.mode.is_own and code is None and file is not None:
         kept = next(Path(file).glob(f"w*/{CODE}"), None) if Path(file).is_dir() else None
         copy = f"; {kept} has a copy" if kept else ""

@@ -190,7 +190,7 @@ def conclude(
     board.update()
     log.log(table.aligned(board.rows))
     if ended := max(row.ended or 0 for row in board.rows):
-        log.log(f"run.patience has ended the run at step {ended:,}; to train on, start a new run with init_from")
+        log.log(f"run.patience has ended the run at step {ended:,}; to train further, start a new run with init_from")
     if cost := table.cost(board):
         log.log(cost)
     report()

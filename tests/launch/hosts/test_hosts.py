@@ -71,10 +71,10 @@ def test_a_list_in_one_line_of_a_file_and_one_that_is_longer_than_any_name_of_a_
 
 def test_a_title_and_a_legacy_code_page_are_named(tmp_path):
     (tmp_path / "hosts").write_text("\nHostname\na\n")
-    with pytest.raises(UsageError, match="hosts, line 2: 'Hostname' looks like the title of a column; remove the line"):
+    with pytest.raises(UsageError, match="hosts, line 2: 'Hostname'"):
         hosts_of(str(tmp_path / "hosts"), "py", "ssh")
     (tmp_path / "hosts").write_bytes("a\n# Geräte\n".encode("cp1252"))
-    with pytest.raises(UsageError, match=r"hosts: cannot read line 2: the byte 0xe4 is not UTF-8; .* as UTF-8$"):
+    with pytest.raises(UsageError, match="hosts: .*line 2.*0xe4"):
         hosts_of(str(tmp_path / "hosts"), "py", "ssh")
 
 
@@ -89,10 +89,10 @@ def test_a_line_that_names_no_host(tmp_path, line):
 
 def test_a_run_that_cannot_begin_or_go_on(tmp_path):
     two = hosts_of("a,b", "py", "ssh")
-    with pytest.raises(UsageError, match="holds no stopped run of hosts"):
+    with pytest.raises(UsageError, match=r"no hosts\.json.*--resume"):
         hosts.make("smoke", two, str(tmp_path), resume=True)
     (tmp_path / "hosts.json").write_text('{"a": "/home/x/.degan/smoke-1"}')
-    with pytest.raises(UsageError, match="hosts.json is damaged, or of another version"):
+    with pytest.raises(UsageError, match="hosts.json is damaged"):
         places.ask_to_stop(tmp_path)
     (tmp_path / "experiment.yaml").write_text("name: x")
     with pytest.raises(UsageError, match="already holds a run"):
@@ -105,7 +105,7 @@ def test_a_run_that_cannot_begin_or_go_on(tmp_path):
     ("seen", "line"),
     [
         ({"degan": "0.0.1"}, "a has degan 0.0.1, and this machine"),
-        ({"redis": None}, "a has no redis-server; install it there"),
+        ({"redis": None}, "a has no redis-server"),
         ({"free_bytes": 9e6}, "a has only 9 MB of free memory"),
     ],
 )

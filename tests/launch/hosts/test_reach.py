@@ -90,7 +90,7 @@ def test_an_address_that_all_hosts_reach():
 @pytest.mark.parametrize(
     ("problems", "words", "line"),
     [
-        ({"a": "unknown"}, {"has_address": True}, "b does not reach the Redis of a at a, port 7000: the name is not"),
+        ({"a": "unknown"}, {"has_address": True}, "b cannot reach the Redis of a at a, port 7000: the host name"),
         (
             {"a": "unknown", "10.0.0.1": "silent"},
             {},
@@ -115,5 +115,5 @@ def test_addresses_and_ports_in_the_list(tmp_path):
         *(("2001:db8::3", True, 0), ("10.0.0.1", True, 70)),
     ]
     (tmp_path / "hosts").write_text("a address=b:x\n")
-    with pytest.raises(UsageError, match="hosts, line 1, address: its port is not a number from 1 to 65535"):
+    with pytest.raises(UsageError, match="hosts, line 1, address: .*65535"):
         hosts_of(str(tmp_path / "hosts"), "py", "ssh")

@@ -327,9 +327,7 @@ def test_a_wrong_password_is_refused(one):
 
 def test_a_server_without_tls_is_named(one, redis_url):
     made, _ = one
-    with pytest.raises(
-        UnreachableError, match=r"Redis at 127.0.0.1:\d+: it does not speak TLS there; start it with TLS"
-    ):
+    with pytest.raises(UnreachableError, match=r"127.0.0.1:\d+: .*not speak TLS"):
         connect(redis_url.replace("redis:", "rediss:").removesuffix("/0"), 0.1, access=access(made, 0))
 
 

@@ -92,7 +92,7 @@ def test_the_agent_of_an_earlier_version(shells):
     path = shells.folder / "old" / "launch" / "hosts" / "agent.py"
     path.parent.mkdir(parents=True)
     path.write_text("import json, sys\nfor line in sys.stdin:\n    json.loads(line)\n")
-    with pytest.raises(LostError, match="has an older degan there; install"):
+    with pytest.raises(LostError, match="older degan"):
         shells.host(python_path=shells.folder / "old").ask("describe")
 
 
@@ -115,9 +115,9 @@ def test_code_that_comes_along_through_a_noisy_shell(shells):
             {"python": "~/none/bin/python"},
             f"~/none/bin/python has no degan there .*{'/home/none/bin/python'}",
         ),
-        ("echo ssh: host0 timed out >&2; exit 255", {}, "host0: ssh: host0 timed out; is it up, does a firewall"),
+        ("echo ssh: host0 timed out >&2; exit 255", {}, "host0: ssh: host0 timed out; check"),
         ("echo '{x}: Permission denied (publickey).' >&2; exit 255", {}, "{x}: Permission .*; .*: ssh-copy-id host0"),
-        ("exec >/dev/null", {}, "host0: it exited without output; does its ~/.bashrc end the shell, or send"),
+        ("exec >/dev/null", {}, "host0: it exited without output"),
     ],
 )
 def test_the_words_of_a_host_that_does_not_answer(shells, text, words, why):
@@ -140,7 +140,7 @@ def test_a_host_that_stays_silent_is_given_up(shells, monkeypatch):
     with pytest.raises(LostError) as caught:
         shells.host(text="echo Go away; touch ~/said; sleep 600").ask("describe")
     has_failed.set()
-    assert re.match("host0: no answer within 0 s; does .*; its last words: Go away", str(caught.value))
+    assert re.match("host0: .* 0 s; .*bashrc.*: Go away", str(caught.value))
 
 
 def test_a_folder_that_cannot_be_copied(shells, monkeypatch):

@@ -147,7 +147,9 @@ def test_the_record_of_the_command_line_has_no_password(monkeypatch):
 )
 def test_an_open_quote_in_the_options_of_another_program_is_one_line(words, tmp_path, capsys):
     assert call(*words, "x 'y", "smoke", "--out", str(tmp_path / "run")) == 2
-    assert capsys.readouterr().err == f"error: {words[-1]} x 'y: no closing quotation; write it as for a shell\n"
+    assert (
+        capsys.readouterr().err == f"error: {words[-1]} x 'y: no closing quotation; quote it as you would for a shell\n"
+    )
     assert not list(tmp_path.iterdir())
 
 
