@@ -32,7 +32,7 @@ from degan.utils.command_names import as_called
 from degan.utils.logs import Log
 from degan.utils.paths import expand
 from launch import processes
-from launch.options import Unchosen, hosts_in
+from launch.options import DefaultValue, hosts_in
 
 ALGORITHM = "algorithm.py"
 # A comment begins at this column, or after the setting.
@@ -158,9 +158,9 @@ def run(
         raise UsageError(f"--minutes {minutes:g}: expected a number above 0, such as 60")
     if classify and data == "movielens":
         raise UsageError("--classify: movielens has ratings, so the file gets a recommender instead; leave it out")
-    if (classify or epsilon is not None) and root is not None and isinstance(data, Unchosen):
+    if (classify or epsilon is not None) and root is not None and isinstance(data, DefaultValue):
         data = "folder"
-    if (classify and data not in POINTS or epsilon is not None) and isinstance(mode, Unchosen):
+    if (classify and data not in POINTS or epsilon is not None) and isinstance(mode, DefaultValue):
         mode = "federated"
     data = str(data)
     if data == "folder" and root is None:
@@ -179,7 +179,7 @@ def run(
     if data == "folder" and root is not None and (is_here or not hosts) and not path.exists():
         if not is_here:
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
-        may_mix = isinstance(mode, Unchosen) and (len(peers) if isinstance(peers, list) else peers) > 1
+        may_mix = isinstance(mode, DefaultValue) and (len(peers) if isinstance(peers, list) else peers) > 1
         of_site = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **given}
         mode, blocks, lines, proposed = _recipe(
             of_site, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
@@ -222,7 +222,8 @@ def _private_text(
     name: str, data: dict[str, Any], mode: str, peers: int | list[str], classify: bool, epsilon: float, log: Log
 ) -> str:
     """Return the file of a private recipe. It may be sent to other sites, so it has no statistics of the data."""
-    block, is_folder = "classifier" if classify else "model", data["name"] == "folder"
+    block = "classifier" if classify else "model"
+    is_folder = data["name"] == "folder"
     on_hosts = isinstance(peers, list)
     data = {"split": {"kind": "own" if on_hosts and is_folder else "iid"}} | data
     plain = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
@@ -388,7 +389,8 @@ def experiment_text(
     blocks = {field.name: field.type for field in _structs(type_info(algorithms.experiment(mode, {})))[0].fields}
     (top,) = _structs(type_info(Experiment))
     modes = {str(struct.tag): struct for struct in _structs(blocks["mode"])}
-    block, model = "model", "mlp" if data in POINTS else "dcgan"
+    block = "model"
+    model = "mlp" if data in POINTS else "dcgan"
     comment = [
         "# The networks of a GAN. `python -m launch new --classify` writes a classifier; or, without the GAN settings:",
         "#   classifier: {name: gn_lenet, image_size: 32}",
@@ -398,7 +400,8 @@ def experiment_text(
         block, model = "classifier", "matrix_factorisation"
         comment, training = ["# The recommender, which learns the ratings."], ["keep_local", "optimiser"]
     elif classify:
-        block, model = "classifier", "mlp" if data in POINTS else "pretrained"
+        block = "classifier"
+        model = "mlp" if data in POINTS else "pretrained"
         comment, training = ["# The classifier; see docs/classifiers.md."], ["keep_local", "optimiser"]
     models = {str(struct.tag): struct for struct in _structs(blocks[block])}
     split = "own" if isinstance(peers, list) and data == "folder" else "iid"
@@ -408,15 +411,18 @@ def experiment_text(
     given_run: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
     recipe, of_mode = dict(recipe or {}), None
     if block == "classifier":
-        given_model, given_run = recipe.get("classifier", {}), {"steps": 2000, "personal": True}
+        given_model = recipe.get("classifier", {})
+        given_run = {"steps": 2000, "personal": True}
     if model == "pretrained":
-        given_run["steps"], of_mode = 1, ("fraction", "local_steps")
+        given_run["steps"] = 1
+        of_mode = ("fraction", "local_steps")
         recipe.setdefault("connect_timeout_s", CONNECT_TIMEOUT_S)
         recipe.setdefault("optimiser", {"lr": FINE_TUNING_LR})
         recipe["mode"] = {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {}
     given_data |= {"validation": VALIDATION if block == "classifier" else 0.1} | recipe.get("data", {})
     if "model" in recipe:
-        given_model, given_run = recipe["model"], {}
+        given_model = recipe["model"]
+        given_run = {}
         model = recipe["model"]["name"]
     given_run |= recipe.get("run", {})
     # A GAN has no personal model, and a classifier has no additional metrics.

@@ -43,7 +43,7 @@ def _training(parser: ArgumentParser, dry: str) -> None:
     parser.add_argument("--log-json", action="store_true", help="print each line as a JSON object")
 
 
-class Unchosen(str):
+class DefaultValue(str):
     """An option's default, which the command may replace. A value that the user typed is a plain `str`."""
 
 
@@ -52,7 +52,7 @@ def new(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--data",
         metavar="NAME",
-        default=Unchosen("digits"),
+        default=DefaultValue("digits"),
         help="the dataset, as in data.name; default: digits, or folder with --root and --classify or --epsilon",
     )
     parser.add_argument("--root", metavar="DIR", help="the folder with the data, as in data.root")
@@ -67,7 +67,7 @@ def new(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--mode",
         metavar="NAME",
-        default=Unchosen("partial_exchange"),
+        default=DefaultValue("partial_exchange"),
         help="training mode; default: partial_exchange, or mixture with very few images per class",
     )
     parser.add_argument(

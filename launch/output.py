@@ -19,7 +19,8 @@ class Output(Log):
             screen.setFormatter(JsonLines())
         screen.setLevel(LEVELS["event" if is_quiet else "stage"])
         super().__init__(screen)
-        self.is_quiet, self.is_json = is_quiet, is_json
+        self.is_quiet = is_quiet
+        self.is_json = is_json
 
     def progress(self, text: str) -> None:
         """Show a worker's progress on the screen only, since the worker's own log.txt already has it."""

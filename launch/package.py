@@ -35,7 +35,8 @@ def archive() -> bytes:
     ):
         for name, data in _files():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(data), 0o644
+            entry.size = len(data)
+            entry.mode = 0o644
             tar.addfile(entry, io.BytesIO(data))
     return buffer.getvalue()
 

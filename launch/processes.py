@@ -60,7 +60,7 @@ class Bond(enum.Enum):
     FREE = enum.auto()
 
 
-class Answer(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit code of a command, its standard output and its standard error."""
 
     code: int
@@ -68,7 +68,9 @@ class Answer(NamedTuple):
     errors: str
 
 
-def run(command: Sequence[str], timeout_s: float | None = None, environment: Mapping[str, str] | None = None) -> Answer:
+def run(
+    command: Sequence[str], timeout_s: float | None = None, environment: Mapping[str, str] | None = None
+) -> CommandResult:
     """Run a command to its end.
 
     Raises:
@@ -82,7 +84,7 @@ def run(command: Sequence[str], timeout_s: float | None = None, environment: Map
         raise UsageError(f"{command[0]} took longer than {error.timeout:.0f} s and was stopped") from None
     except OSError as error:
         raise UsageError(f"cannot run {command[0]}: {error.strerror or error}") from None
-    return Answer(ended.returncode, ended.stdout, ended.stderr)
+    return CommandResult(ended.returncode, ended.stdout, ended.stderr)
 
 
 def start(

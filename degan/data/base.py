@@ -150,7 +150,8 @@ class Subset(Source):
         super().__init__(whole.labels[indices], whole.classes, whole.sample_shape, people)
         self.groups = None if whole.groups is None else whole.groups[indices]
         self.data_digest = whole.data_digest
-        self._whole, self._indices = whole, indices
+        self._whole = whole
+        self._indices = indices
 
     @property
     def class_names(self) -> tuple[str, ...]:

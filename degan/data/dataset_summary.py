@@ -48,7 +48,8 @@ class LeftOut(dict[str, tuple[int, str]]):
         }
         if sum(lost.values()) <= used:
             return ""
-        reason, count = max(lost, key=lost.__getitem__), sum(lost.values())
+        reason = max(lost, key=lost.__getitem__)
+        count = sum(lost.values())
         return (
             f"most images are left out, {count:,} of {count + used:,} ({reason}: {self[reason][1]}); {LOSSES[reason]}"
         )

@@ -54,7 +54,9 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
     # With a label map, or with numeric class names, treating labels as indices would be a guess.
     are_indices = are_indices and not any(given.values()) and not any(name.isdecimal() for name in declared)
 
-    names, reasons, used = {}, {}, set()
+    names = {}
+    reasons = {}
+    used = set()
     for label in counts:
         as_declared = _of_same_value(label, [*given, *declared]) if by_value else label
         if (key := _spelled(as_declared, list(given))) is not None:

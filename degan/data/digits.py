@@ -21,7 +21,8 @@ _SEED = 20231
 def digits(data: Data) -> DataSet:
     """Load the digits, with the same test part for every seed and worker. Raises DataError without scikit-learn."""
     table = np.loadtxt(_file(), delimiter=",", dtype=np.uint8)
-    values, labels = table[:, :-1].reshape(-1, 1, 8, 8), table[:, -1]
+    values = table[:, :-1].reshape(-1, 1, 8, 8)
+    labels = table[:, -1]
     pixels = np.rint(values * (255 / 16))
 
     order = np.random.default_rng(_SEED).permutation(len(labels))

@@ -27,7 +27,10 @@ def reachable(root: object) -> list[Any]:
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """
-    found, seen, near, far = [], set[int](), [root], deque[object]()
+    found = []
+    seen = set[int]()
+    near = [root]
+    far = deque[object]()
     while near or far:
         # Visit globals last, because a notebook's globals depend on which cells have run.
         one = near.pop() if near else far.popleft()

@@ -63,7 +63,8 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
         columns: by title, the value of each sample; "" for none.
         labels: each sample's label.
     """
-    repeating, pure = [], {}
+    repeating = []
+    pure = {}
     for title, values in columns.items():
         counts = Counter(filter(None, values))
         pairs = {(value, label) for value, label in zip(values, labels, strict=True) if value}

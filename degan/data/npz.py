@@ -106,7 +106,9 @@ def _held_out(
 
 def dataset(data: Data, file: Path) -> DataSet:
     """Build the dataset of an .npz file. Raises DataError if it is unreadable or invalid."""
-    where, left_out, guesses = f"data.root: {shown(file)}", LeftOut(), Guesses()
+    where = f"data.root: {shown(file)}"
+    left_out = LeftOut()
+    guesses = Guesses()
     if data.extra_images:
         raise DataError(f"data.extra_images: {shown(file)} has no headers that state image types; remove this setting")
     given = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
@@ -116,7 +118,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     labels = labels if any(labels) else ["all"] * len(labels)
 
     before = history.of_run(data)
-    ancestor, inherited = None if before else history.of_ancestor(data), set(history.inherited(data, before))
+    ancestor = None if before else history.of_ancestor(data)
+    inherited = set(history.inherited(data, before))
     rules = Rules.CURRENT if before is None else before.rules
     classes = _classes(labels, data, where, left_out, rules)
     kept = [number for number, label in enumerate(labels) if label in classes.numbers]
@@ -153,7 +156,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; add some")
 
-    kind, ranges = FLOATS if images.dtype.kind == "f" else INTEGERS, Ranges()
+    kind = FLOATS if images.dtype.kind == "f" else INTEGERS
+    ranges = Ranges()
     if images.dtype != np.uint8:
         ranges.widen(kind, float(images.min()), float(images.max()))
     scales = ranges.scales(data.window, isinstance(data.split, Own)) | (
@@ -183,7 +187,8 @@ def dataset(data: Data, file: Path) -> DataSet:
         source = ArchiveSource(converted(slices, channels), of_slices, classes.classes)
         firsts: dict[bytes, int] = {}
         groups = np.array([firsts.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
-        source.data_digest, source.groups = digests[0], np.repeat(groups, volumes.shape[1])
+        source.data_digest = digests[0]
+        source.groups = np.repeat(groups, volumes.shape[1])
         source.patient_keys = [names[number] for number in np.repeat(chosen, volumes.shape[1]).tolist()]
         return source
 

@@ -37,7 +37,7 @@ _PATIENTS = ("patientid", "patient")
 _Parts = dict[str, dict[str, np.ndarray]]
 
 
-class Samples(NamedTuple):
+class ArchiveSamples(NamedTuple):
     """Images or volumes, (n, slices, H, W, C), with the label and the patient of each as text; "" for none."""
 
     images: np.ndarray
@@ -55,9 +55,9 @@ class Arrays(NamedTuple):
         columns: the unused columns, by name.
     """
 
-    samples: Samples
+    samples: ArchiveSamples
     is_test: list[bool]
-    valid: Samples | None
+    valid: ArchiveSamples | None
     columns: dict[str, list[str]]
 
 
@@ -97,10 +97,11 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             "data.masks or data.exclude"
         )
 
-    def samples_of(part: dict[str, np.ndarray]) -> Samples:
-        images, named = as_volumes(part["images"], where), dict(zip(map(str, range(len(names))), names, strict=True))
+    def samples_of(part: dict[str, np.ndarray]) -> ArchiveSamples:
+        images = as_volumes(part["images"], where)
+        named = dict(zip(map(str, range(len(names))), names, strict=True))
         labels = [named.get(one, one) for one in _labels(part.get("labels"), len(images), where, data)]
-        return Samples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
+        return ArchiveSamples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
 
     apart = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
     each = list(map(samples_of, parts.values()))
@@ -118,7 +119,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             "validation image that is unlike the others", *[file.name] * (0 if valid else len(apart["images"]))
         )
     return Arrays(
-        Samples(
+        ArchiveSamples(
             np.concatenate([one.images for one in each]),
             [label for one in each for label in one.labels],
             [patient for one in each for patient in one.patients],
@@ -160,7 +161,8 @@ def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) ->
 def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
     """Return the arrays by part, the class names, and each other key's name without its word for a part."""
     parts: _Parts = {}
-    names, others = [], {}
+    names = []
+    others = {}
     for key in keys:
         words = _words(key)
         roles = list(filter(None, map(role, words)))
@@ -175,7 +177,8 @@ def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, lis
     for key, (name, its_role) in others.items():
         # An object array cannot be read, and is not needed.
         with contextlib.suppress(ValueError, KeyError):
-            array, images = archive[key], parts[its_role]["images"]
+            array = archive[key]
+            images = parts[its_role]["images"]
             if array.shape in (images.shape[:1], (*images.shape[:1], 1)) and name not in _KINDS:
                 parts[its_role][name] = array
     return parts, names, {key: name for key, (name, _) in others.items()}

@@ -154,7 +154,8 @@ def pixels_of(
         image = Image.fromarray(scales[kind].apply(np.asarray(image)))
     image = _flat(image, "L" if channels == 1 else "RGB")
     if size is not None and aspect != 1:
-        width, height = min(image.width, image.height * aspect), min(image.height, image.width / aspect)
+        width = min(image.width, image.height * aspect)
+        height = min(image.height, image.width / aspect)
         left, top = (image.width - width) / 2, (image.height - height) / 2
         box = left, top, image.width - left, image.height - top
         image = image.resize((size, size), Image.Resampling.LANCZOS, box)

@@ -59,7 +59,9 @@ class Shard:
             raise DataError(f"worker {worker} holds no samples; use fewer workers, or another data.split")
         self._source = source
         self._indices = np.array(indices, dtype=np.int64)
-        self._seed, self._worker, self._batch_size = seed, worker, batch_size
+        self._seed = seed
+        self._worker = worker
+        self._batch_size = batch_size
         self._epoch, self._batch = 0, 0
         self._order, self._per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
         self.reader: Reader | None = None

@@ -139,7 +139,8 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
         known: the inode and size of each file that the launcher has, by its path in the run folder. A resumed worker
             creates a new file, which begins with its earlier lines.
     """
-    home, room = Path(folder), MOST_BYTES
+    home = Path(folder)
+    room = MOST_BYTES
     # Read the states first: a worker that has exited by now has written all its lines.
     states = {str(number): _state(home, number) for number in workers}
     news: dict[str, dict[str, Any]] = {}
@@ -262,14 +263,14 @@ def main() -> int:
     output = os.dup(1)
     # Redirect stdout, so that a library's prints cannot corrupt the protocol.
     os.dup2(2, 1)
-    boot.tell(output, root=str(Path(__file__).resolve().parents[2]))
+    boot.write_message(output, root=str(Path(__file__).resolve().parents[2]))
     for request in boot.requests():
         do = request.pop("do")
         try:
             answer = _pack(output=output, **request) if do == "pack" else ACTIONS[do](**request)
         except (UsageError, OSError, ValueError) as error:
             answer = {"error": str(error)}
-        boot.tell(output, **answer)
+        boot.write_message(output, **answer)
     return 0
 
 

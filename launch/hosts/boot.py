@@ -43,7 +43,7 @@ class Message:
         os.write(self.output, b"\ndegan:0\n")
 
 
-def tell(output: int, **words: object) -> None:
+def write_message(output: int, **words: object) -> None:
     """Write a JSON object as one message."""
     message = Message(output)
     message.write(json.dumps(words).encode())
@@ -66,7 +66,7 @@ def holds_others(folder: str) -> bool:
 
 def unpack(folder: str) -> None:
     """Request this run's degan from the launcher, and unpack it atomically."""
-    tell(1, wants=folder)
+    write_message(1, wants=folder)
     packed = base64.b64decode(next(requests())["packages"])
     os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)
     new = tempfile.mkdtemp(prefix="new-", dir=os.path.dirname(folder))
@@ -85,7 +85,7 @@ def main(packages: str) -> None:
     """Exec the agent. `packages` is the folder for a degan that the launcher supplies, or empty."""
     if sys.version_info < OLDEST:
         version = ".".join(map(str, sys.version_info[:2]))
-        tell(1, error="Python " + version + " is too old for degan; choose another one with --python")
+        write_message(1, error="Python " + version + " is too old for degan; choose another one with --python")
         return
     folders = [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
     folders = [folder for folder in folders if not holds_others(folder)]

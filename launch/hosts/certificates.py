@@ -30,8 +30,10 @@ class Authority:
     """
 
     def __init__(self, name: str, days: int, now: datetime.datetime):
-        self._begin, self.until = now - LEEWAY, now + datetime.timedelta(days=days)
-        self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _named(name)
+        self._begin = now - LEEWAY
+        self.until = now + datetime.timedelta(days=days)
+        self._key = ec.generate_private_key(ec.SECP256R1())
+        self._name = _named(name)
         usage = {"key_cert_sign": True, "crl_sign": True}
         made = (
             self._builder(self._name, self._key)
@@ -45,11 +47,14 @@ class Authority:
     def load(cls, certificate: bytes, key: bytes, days: int, now: datetime.datetime) -> Authority:
         """Load a CA from PEM data. Its next certificates are valid for `days` from `now`."""
         authority = cls.__new__(cls)
-        authority._begin, authority.until = now - LEEWAY, now + datetime.timedelta(days=days)
+        authority._begin = now - LEEWAY
+        authority.until = now + datetime.timedelta(days=days)
         loaded = serialization.load_pem_private_key(key, None)
         assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module creates only EC keys"
-        authority._key, authority._name = loaded, x509.load_pem_x509_certificate(certificate).subject
-        authority.certificate, authority.key = certificate, key
+        authority._key = loaded
+        authority._name = x509.load_pem_x509_certificate(certificate).subject
+        authority.certificate = certificate
+        authority.key = key
         return authority
 
     def issue(self, name: str, hosts: Sequence[str]) -> tuple[bytes, bytes]:

@@ -53,7 +53,7 @@ CHECKPOINTS, MANIFEST = "checkpoints", "manifest.json"
 
 
 @dataclass(frozen=True)
-class Part:
+class SourceRun:
     """A source run folder, with its workers' folders and their statistics as lines of text."""
 
     run: Run
@@ -123,21 +123,21 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
 # --- reading the sources -----------------------------------------------------------------------------
 
 
-def _read(folder: Path) -> Part:
+def _read(folder: Path) -> SourceRun:
     check_is_one(folder)
     try:
         run, homes = read_run(folder), worker_folders(folder)
         stats = {number: _texts(home / STATS) for number, home in homes.items()}
     except OSError as error:
         raise UsageError(f"cannot read {error.filename or folder}: {error.strerror or error}") from None
-    return Part(run, homes, stats)
+    return SourceRun(run, homes, stats)
 
 
 def _texts(path: Path) -> list[str]:
     return [json.dumps(line, sort_keys=True) for line in read_lines(path)] if path.is_file() else []
 
 
-def _check_target(target: Path, parts: Sequence[Part]) -> None:
+def _check_target(target: Path, parts: Sequence[SourceRun]) -> None:
     """Refuse a target that is not empty, or is inside a source folder."""
     for part in parts:
         if part.folder.resolve() in target.resolve().parents:
@@ -149,7 +149,7 @@ def _check_target(target: Path, parts: Sequence[Part]) -> None:
         raise UsageError(f"cannot read {target}: {error.strerror or error}; choose another --out") from None
 
 
-def _check_same(first: Part, other: Part) -> None:
+def _check_same(first: SourceRun, other: SourceRun) -> None:
     """Refuse two folders of different runs; the settings that are private to a host may differ."""
     both = f"{first.folder} and {other.folder} do not belong to the same run"
     mine, theirs = first.run.shared_settings, other.run.shared_settings
@@ -168,19 +168,19 @@ def _check_same(first: Part, other: Part) -> None:
         raise UsageError(f"{both}: their workers have found different data (see the digest in wN/{DATA})")
 
 
-def _digests(part: Part) -> set[str]:
+def _digests(part: SourceRun) -> set[str]:
     """The digests of the data that the workers have found; empty in a folder of an older version."""
     digests = (read_object(home / DATA).get("digest") for home in part.homes.values())
     return {str(digest) for digest in digests if digest}
 
 
-def _choose(parts: Sequence[Part]) -> dict[int, Part]:
+def _choose(parts: Sequence[SourceRun]) -> dict[int, SourceRun]:
     """Choose each worker's source: the folder with the most lines, of which all other copies must be prefixes.
 
     Raises:
         UsageError: two folders have different records of one worker.
     """
-    chosen: dict[int, Part] = {}
+    chosen: dict[int, SourceRun] = {}
     for part in parts:
         for number in part.stats:
             known = chosen.get(number, part)
@@ -194,7 +194,7 @@ def _choose(parts: Sequence[Part]) -> dict[int, Part]:
     return dict(sorted(chosen.items()))
 
 
-def _progress(part: Part, number: int) -> tuple[int, int]:
+def _progress(part: SourceRun, number: int) -> tuple[int, int]:
     """Return a worker's line count and its latest checkpoint, which may be later than its last line."""
     folder = part.homes[number] / CHECKPOINTS
     steps = [int(path.name) for path in folder.glob("[0-9]*") if path.name.isdecimal()]
@@ -204,7 +204,7 @@ def _progress(part: Part, number: int) -> tuple[int, int]:
 # --- the new folder ----------------------------------------------------------------------------------
 
 
-def _fill(target: Path, parts: Sequence[Part], chosen: Mapping[int, Part], has_checkpoints: bool) -> None:
+def _fill(target: Path, parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun], has_checkpoints: bool) -> None:
     # Ordered by their lowest worker. A folder that contributes no worker has nothing unique.
     sources = list({id(part): part for part in chosen.values()}.values()) or list(parts)
     for number, part in chosen.items():
@@ -251,7 +251,7 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
         # A worker that is still training may delete its old checkpoints.
         with contextlib.suppress(FileNotFoundError):
             _copy(source, copied)
-        if copied.is_dir() and not _is_whole(copied):
+        if copied.is_dir() and not _is_complete(copied):
             shutil.rmtree(copied)
 
 
@@ -267,7 +267,7 @@ def _copy(source: Path, target: Path) -> None:
         shutil.copy2(source, target)
 
 
-def _is_whole(checkpoint: Path) -> bool:
+def _is_complete(checkpoint: Path) -> bool:
     files = read_object(checkpoint / MANIFEST).get("files")
     return isinstance(files, dict) and bool(files) and all((checkpoint / name).is_file() for name in files)
 
@@ -281,7 +281,7 @@ def _end_with_a_line(path: Path) -> None:
             os.truncate(path, len(data) - len(begun))
 
 
-def _metrics(parts: Sequence[Part], chosen: Mapping[int, Part]) -> list[str]:
+def _metrics(parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> list[str]:
     """Merge all workers' metric lines by step, taking each worker's lines from its chosen folder.
 
     A worker that resumed from a checkpoint wrote some steps twice, and the later line counts. The order of each
@@ -302,7 +302,7 @@ def _metrics(parts: Sequence[Part], chosen: Mapping[int, Part]) -> list[str]:
     return [text for _, text in heapq.merge(*taken, key=lambda pair: pair[0])]
 
 
-def _shards(sources: Sequence[Part], chosen: Mapping[int, Part]) -> dict[str, Any]:
+def _shards(sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> dict[str, Any]:
     """Merge the class counts of all workers. With the split `own`, each host knows only its own workers' counts."""
     known = [part.run.shards for part in sources if part.run.shards is not None]
     if not known:
@@ -315,7 +315,7 @@ def _shards(sources: Sequence[Part], chosen: Mapping[int, Part]) -> dict[str, An
     return {"classes": known[0].classes, "counts": [[int(value) for value in row] for row in counts]}
 
 
-def _write_log(path: Path, sources: Sequence[Part], chosen: Mapping[int, Part]) -> None:
+def _write_log(path: Path, sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> None:
     """Concatenate the launchers' logs, and add a line for each merged folder."""
     logs = [part.folder / path.name for part in sources]
     text = "".join(log.read_text(encoding="utf-8", errors="replace") for log in logs if log.is_file())
@@ -328,15 +328,16 @@ def _write_log(path: Path, sources: Sequence[Part], chosen: Mapping[int, Part]) 
 # --- the summary -------------------------------------------------------------------------------------
 
 
-def _summary(joined: Run, chosen: Mapping[int, Part]) -> list[str]:
+def _summary(joined: Run, chosen: Mapping[int, SourceRun]) -> list[str]:
     """Return a line for each worker: its step, its folder, and whether it is still running."""
-    planned, lines = joined.planned_steps, []
+    planned = joined.planned_steps
+    lines = []
     for number, part in chosen.items():
         step = joined.workers[number].step if number in joined.workers else None
         reached = "no statistics" if step is None else f"step {step:,}" + (f" of {planned:,}" if planned else "")
         record = part.run.hosts.get(number, {})
         start = f" ({record['host']}, started {record['started']})" if {"host", "started"} <= record.keys() else ""
-        lines.append(f"worker {number}: {reached}, from {part.folder}{start}{_going_on(part, number)}")
+        lines.append(f"worker {number}: {reached}, from {part.folder}{start}{_still_running(part, number)}")
     for number in range(joined.size):
         if number not in chosen:
             address = joined.absent.get(number, "")
@@ -344,7 +345,7 @@ def _summary(joined: Run, chosen: Mapping[int, Part]) -> list[str]:
     return lines
 
 
-def _unreadable(parts: Sequence[Part]) -> list[str]:
+def _unreadable(parts: Sequence[SourceRun]) -> list[str]:
     """Report the unreadable lines that the new metrics.jsonl omits. All other files are copied completely."""
     return [
         f"{part.folder / METRICS}: {many(part.run.unreadable[METRICS], 'line')} could not be read, and will be missing"
@@ -353,6 +354,6 @@ def _unreadable(parts: Sequence[Part]) -> list[str]:
     ]
 
 
-def _going_on(part: Part, number: int) -> str:
+def _still_running(part: SourceRun, number: int) -> str:
     pid = holder(part.homes[number] / "pid")
     return "" if pid is None else f"; process {pid} still trains it, so it is collected as of this step"

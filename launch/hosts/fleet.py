@@ -27,18 +27,22 @@ from launch import processes
 from launch.hosts.ssh import Host, LostError
 from launch.local.fleet import AnyFleet, Worker
 
-LOOK_S = 1.0
-LAST_LOOK_S = 30.0
+POLL_S = 1.0
+LAST_POLL_S = 30.0
 
 
 class HostWorker(Worker):
     """A worker on a host. `there` is the run's folder on that host, and `pid` is the remote process."""
 
     def __init__(self, number: int, host: Host, there: str, folder: Path, words: Sequence[str]) -> None:
-        self.number, self.folder, self.log = number, folder, folder / LOG
-        self.host, self.there = host, there
+        self.number = number
+        self.folder = folder
+        self.log = folder / LOG
+        self.host = host
+        self.there = there
         self.pid: int | None = None
-        self.stats, self._log_start = Tail(folder / STATS), 0
+        self.stats = Tail(folder / STATS)
+        self._log_start = 0
         command = shlex.join(["-m", "degan.worker", str(number), *words, "--resume", "latest"])
         self.by_hand = shlex.join([*host.ssh, host.target, f"{host.interpreter} {command}"])
         self._code: int | None = None
@@ -80,8 +84,10 @@ class HostFleet(AnyFleet[HostWorker]):
 
     def __init__(self, workers: Sequence[HostWorker], run: Path, log: Log) -> None:
         super().__init__(workers)
-        self._run, self._log = run, log
-        self._ending, self._is_full = threading.Event(), False
+        self._run = run
+        self._log = log
+        self._ending = threading.Event()
+        self._is_full = False
         hosts = list({id(worker.host): worker.host for worker in workers}.values())
         self._threads = [
             (host, threading.Thread(target=self._watch, args=(host,), name=f"watch {host.target}", daemon=True))
@@ -96,7 +102,7 @@ class HostFleet(AnyFleet[HostWorker]):
     def close(self) -> None:
         """Stop polling, after one last poll. No thread writes to the run folder afterwards."""
         self._ending.set()
-        deadline = time.monotonic() + LAST_LOOK_S
+        deadline = time.monotonic() + LAST_POLL_S
         for host, thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
             while thread.is_alive():
@@ -120,13 +126,14 @@ class HostFleet(AnyFleet[HostWorker]):
 
     def _watch(self, host: Host) -> None:
         mine = [worker for worker in self.workers if worker.host is host]
-        folder, numbers = mine[0].there, [worker.number for worker in mine]
+        folder = mine[0].there
+        numbers = [worker.number for worker in mine]
         # For each local copy: the remote file's inode, and the number of bytes (not characters) copied.
         known: dict[str, tuple[int, int]] = {}
         news: dict[str, dict[str, Any]] = {}
         is_lost = has_redis_ended = False
         while True:
-            is_ending = self._ending.wait(0.0 if news else LOOK_S)
+            is_ending = self._ending.wait(0.0 if news else POLL_S)
             try:
                 seen = host.ask("look", folder=folder, workers=numbers, known=known)
             except (LostError, UsageError) as error:
@@ -134,7 +141,8 @@ class HostFleet(AnyFleet[HostWorker]):
                     return
                 if not is_lost:
                     self._log.log(f"{error}; its workers continue; retrying")
-                is_lost, news = True, {}
+                is_lost = True
+                news = {}
                 continue
             if is_lost:
                 self._log.log(f"{host.target}: the connection is back")

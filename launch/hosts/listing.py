@@ -73,7 +73,8 @@ def _lines_of_hosts(given: str) -> list[tuple[int, str]]:
     filled = [(number, line) for number, each in enumerate(lines, 1) if (line := each.partition("#")[0]).strip(_BLANK)]
     if len(filled) < 2:
         return [(number, one) for number, line in filled for one in re.split("[,;]", line) if one.strip()]
-    number, title = filled[0][0], filled[0][1].strip(_BLANK)
+    number = filled[0][0]
+    title = filled[0][1].strip(_BLANK)
     if title.lower() in _TITLES:
         raise UsageError(
             f"--hosts {given}, line {number}: {title!r} looks like the title of a column; remove the line, or write "

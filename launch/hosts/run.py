@@ -40,8 +40,8 @@ from launch.interrupts import Interrupted, Interrupts
 from launch.local import pages
 from launch.local import run as local
 from launch.local.folder import RunFolder
-from launch.local.plan import Limits, Task, check_agreement, check_new, experiment_of, listed
-from launch.local.supervise import Ending, Supervisor
+from launch.local.plan import Limits, PlannedWorker, check_agreement, check_new, experiment_of, listed
+from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
 from launch.status.progress import Board
@@ -62,12 +62,12 @@ class HostsPlan:
     limits: Limits = field(default_factory=Limits)
 
     @property
-    def tasks(self) -> list[Task]:
+    def tasks(self) -> list[PlannedWorker]:
         """Each worker's host, Redis and command."""
         there = f"~/.degan/{self.experiment.name}-..."
         words = f"--config {there}/{SETTINGS} --out {there}/run"
         return [
-            Task(
+            PlannedWorker(
                 number,
                 host.target,
                 f"{host.address}, {f'port {host.port}' if host.port else 'a free port'}",
@@ -77,7 +77,7 @@ class HostsPlan:
         ]
 
     @property
-    def go_on(self) -> str:
+    def resume_command(self) -> str:
         """The command that resumes the run."""
         return shlex.join(["python", "-m", "launch", "hosts", str(self.out), *self.options, "--resume"])
 
@@ -141,10 +141,12 @@ def run(plan: HostsPlan, log: Output) -> int:
         UsageError: a host cannot take part; nothing is left running.
     """
     hosts = list({id(host): host for host in plan.hosts}.values())
-    folders, workers = dict[str, str](), list[HostWorker]()
+    folders = dict[str, str]()
+    workers = list[HostWorker]()
     with Interrupts() as interrupts:
         # A run that fails to start leaves no folder, either locally or on the hosts.
-        is_done, is_new = not plan.resume, not plan.out.exists()
+        is_done = not plan.resume
+        is_new = not plan.out.exists()
         try:
             facts = _check(hosts, log, interrupts)
             _prepare(plan, hosts, folders)
@@ -169,21 +171,23 @@ def run(plan: HostsPlan, log: Output) -> int:
                 shutil.rmtree(plan.out, ignore_errors=True)
 
 
-def _watch(plan: HostsPlan, workers: Sequence[HostWorker], interrupts: Interrupts, log: Output) -> tuple[Ending, Board]:
+def _watch(
+    plan: HostsPlan, workers: Sequence[HostWorker], interrupts: Interrupts, log: Output
+) -> tuple[RunOutcome, Board]:
     """Follow the workers until none is left."""
     fleet = HostFleet(workers, plan.out, log)
     fleet.start()
     try:
         board = Board(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
         with table.display(board, log, plan.limits.plain_every_s) as display:
-            goes_on = plan.experiment.is_script
-            return Supervisor(fleet, None, interrupts, log, plan.limits, display.update, goes_on).run(), board
+            survives_errors = plan.experiment.is_script
+            return Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors).run(), board
     finally:
         fleet.close()
 
 
 def _conclude(
-    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: Board, ending: Ending, log: Log
+    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: Board, ending: RunOutcome, log: Log
 ) -> bool:
     """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
     # Workers that exited before their first line left nothing to copy. A stopped run needs its folders to resume.
@@ -197,7 +201,7 @@ def _conclude(
             is_done = is_gathered and all((row.record.step or 0) >= last for row in board.rows)
             pages.verdict(plan.out, log)
 
-    local.conclude(plan.go_on, plan.out, board, log, ending, gather, plan.code)
+    local.conclude(plan.resume_command, plan.out, board, log, ending, gather, plan.code)
     if is_done:
         (plan.out / places.FILE).unlink(missing_ok=True)
     return is_done
@@ -215,7 +219,8 @@ def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> Non
 
 def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str, dict[str, Any]]:
     """Return each host's information, by target. Raises LostError, or UsageError for an unsuitable host."""
-    facts, mine = {}, importlib.metadata.version("degan")
+    facts = {}
+    mine = importlib.metadata.version("degan")
     answers = on_all(hosts, lambda host: host.ask("describe"), lambda: interrupts.count > 0)
     for host, answer in zip(hosts, answers, strict=True):
         if answer["degan"] != mine:

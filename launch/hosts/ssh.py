@@ -45,7 +45,7 @@ class LostError(Exception):
     """The connection has ended. Processes started on the host keep running."""
 
 
-def _harmless(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+def _safe_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
     """Yield an archive's files and folders, owned by this user. Symbolic links and devices are skipped.
 
     Raises:
@@ -58,7 +58,10 @@ def _harmless(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
             if path.is_absolute() or ".." in path.parts:
                 raise tarfile.TarError(f"{str(path)!r} is outside of the folder")
 
-        member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
+        member.uid = os.getuid()
+        member.gid = os.getgid()
+        member.uname = ""
+        member.gname = ""
         member.mode = member.mode & 0o755 | (0o700 if member.isdir() else 0o600)
         yield member
 
@@ -92,7 +95,7 @@ class Host:
     kept_images: list[str] = field(default_factory=list)
     _agent: processes.Child | None = None
     _errors: IO[bytes] | None = None
-    _strange: deque[str] = field(default_factory=lambda: deque(maxlen=3))
+    _other_output: deque[str] = field(default_factory=lambda: deque(maxlen=3))
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def ask(self, do: str, **words: Any) -> dict[str, Any]:
@@ -103,7 +106,7 @@ class Host:
             UsageError: the request failed on the host.
         """
         with self._lock:
-            self._tell(do=do, **words)
+            self._send(do=do, **words)
             return self._answer(ANSWER_S)
 
     def fetch(self, folder: str, target: Path) -> None:
@@ -112,14 +115,14 @@ class Host:
         try:
             with self._lock:
                 # A stopped run may have an older agent, which does not know this option.
-                self._tell(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
+                self._send(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
                 pieces = self._pieces()
                 packed: Any = SimpleNamespace(read=lambda size: next(pieces, b""))
                 try:
                     with tarfile.open(fileobj=packed, mode="r|") as archive:
                         # Python has a built-in filter since 3.10.12 and 3.11.4, and warns if none is set.
                         archive.extraction_filter = getattr(tarfile, "data_filter", None)
-                        archive.extractall(target, _harmless(archive))
+                        archive.extractall(target, _safe_members(archive))
                 except (OSError, tarfile.TarError) as error:
                     problem = UsageError(f"{self.target}: {error}")
                 # Drain the rest of the message after the archive. The agent's response, with any error, follows.
@@ -153,7 +156,7 @@ class Host:
         home = "~/" if self.python.startswith("~/") else ""
         return home + shlex.quote(self.python.removeprefix(home))
 
-    def _tell(self, **words: Any) -> None:
+    def _send(self, **words: Any) -> None:
         if self._agent is None:
             self._start()
         self._write(json.dumps(words))
@@ -171,7 +174,7 @@ class Host:
         text = Path(boot.__file__).read_bytes().hex()
         command = f"{self._python} -I -S -W ignore -c '{RUN_TEXT}' {text} {shlex.quote(self.packages)}"
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
-        self._strange.clear()
+        self._other_output.clear()
         self._agent = processes.start(
             [*self.ssh, *OPTIONS, self.target, command],
             processes.PIPE,
@@ -192,7 +195,8 @@ class Host:
     def _answer(self, timeout_s: float) -> dict[str, Any]:
         """The next message of the agent. Raises LostError, UsageError."""
         assert self._agent is not None
-        agent, is_late = self._agent, threading.Event()
+        agent = self._agent
+        is_late = threading.Event()
 
         def give_up() -> None:
             is_late.set()
@@ -227,7 +231,7 @@ class Host:
                     return
                 yield self._agent.stdout.read(int(frame[1]))
             elif line.strip():
-                self._strange.append(line.decode("utf-8", "replace").strip())
+                self._other_output.append(line.decode("utf-8", "replace").strip())
         raise LostError(f"{self.target}: {self._why()}")
 
     def _why(self) -> str:
@@ -239,7 +243,7 @@ class Host:
                 pipe.close()
         processes.stop([agent], None, END_S)
         errors.seek(0)
-        lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._strange)
+        lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._other_output)
         errors.close()
         # A shell may print more after the line about this command.
         ours = [line for line in lines if self.python.removeprefix("~") in line or "Error: " in line]

@@ -26,7 +26,9 @@ class Worker:
     """One worker's process, its folder and its log."""
 
     def __init__(self, plan: Plan, number: int, folder: Path) -> None:
-        self.number, self.folder, self.log = number, folder, folder / LOG
+        self.number = number
+        self.folder = folder
+        self.log = folder / LOG
         # Open it before the start: a starting worker creates a new file, which begins with its earlier lines.
         self.stats = Tail(folder / STATS)
         self.by_hand = plan.by_hand(number)
@@ -130,7 +132,9 @@ class Fleet(AnyFleet[Worker]):
 
     def __init__(self, plan: Plan, folder: RunFolder) -> None:
         super().__init__()
-        self._plan, self._folder, self._starter = plan, folder, starter_of(plan)
+        self._plan = plan
+        self._folder = folder
+        self._starter = starter_of(plan)
 
     def prepare(self, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
         """Start preparing the data for all workers, and return a process that ends when that is done."""

@@ -40,7 +40,8 @@ class Client:
         Raises:
             OSError: the server has ended.
         """
-        first, asked = len(self._forked), []
+        first = len(self._forked)
+        asked = []
         for group in groups:
             numbers = range(len(self._forked), len(self._forked) + len(group))
             self._forked += [Forked(self) for _ in group]

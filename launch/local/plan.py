@@ -43,7 +43,7 @@ class Commands:
     launch: tuple[str, ...] = (sys.executable, "-m", "degan")
 
 
-class Task(NamedTuple):
+class PlannedWorker(NamedTuple):
     """One worker of a plan: its number, host, Redis address and command."""
 
     worker: int
@@ -52,7 +52,7 @@ class Task(NamedTuple):
     command: str
 
 
-def listed(tasks: Sequence[Task]) -> str:
+def listed(tasks: Sequence[PlannedWorker]) -> str:
     """Format a plan as a table."""
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
@@ -124,17 +124,19 @@ class Plan:
         return shlex.join([*self.commands.worker, *self.worker_words(number, resume=True)])
 
     @property
-    def tasks(self) -> list[Task]:
+    def tasks(self) -> list[PlannedWorker]:
         """Each worker's host, Redis and command."""
         where = f"{self.program.kind}, {'a free port' if self.port is None else f'port {self.port} and the next ones'}"
         command = " ".join(("python", *self.commands.worker[1:]))
         return [
-            Task(number, "this machine", where, f"{command} {shlex.join(self.worker_words(number, self.resume))}")
+            PlannedWorker(
+                number, "this machine", where, f"{command} {shlex.join(self.worker_words(number, self.resume))}"
+            )
             for number in range(self.workers)
         ]
 
     @property
-    def go_on(self) -> str:
+    def resume_command(self) -> str:
         """The command that resumes the run."""
         out = str(self.out)
         return shlex.join(["python", "-m", "launch", "local", out, "--out", out, *self.options, "--resume", "latest"])

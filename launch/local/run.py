@@ -22,7 +22,7 @@ from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
 from launch.local.plan import Plan, check_folder, listed, make
 from launch.local.servers import Servers
-from launch.local.supervise import Ending, Supervisor
+from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
 from launch.status.progress import Board
@@ -75,15 +75,17 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
             board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
                 # With a secure sum, the others would wait forever for the failed site.
-                goes_on = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
-                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, goes_on).run()
+                survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
+                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, survives_errors).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")
             return interrupted.exit_code
         finally:
             fleet.kill()
             servers.stop()
-        conclude(plan.go_on, folder.path, board, log, ending, lambda: pages.report(folder.path, log), plan.code)
+        conclude(
+            plan.resume_command, folder.path, board, log, ending, lambda: pages.report(folder.path, log), plan.code
+        )
     return ending.exit_code
 
 
@@ -172,18 +174,18 @@ def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) ->
 
 
 def conclude(
-    go_on: str,
+    resume_command: str,
     folder: Path,
     board: Board,
     log: Log,
-    ending: Ending,
+    ending: RunOutcome,
     report: Callable[[], None],
     code: str | None = None,
 ) -> None:
     """Log the summary, the report and the next command, followed by the isolated workers and the error.
 
     Args:
-        go_on: the command that resumes the run.
+        resume_command: the command that resumes the run.
         report: writes and logs the report.
         code: the run's `--code`.
     """
@@ -202,9 +204,9 @@ def conclude(
     rows = [board.rows[worker.number] for worker in ending.alone]
     if ending.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
         if any(folder.glob("w*/checkpoints/*")):
-            log.log(f"to resume: {go_on}")
+            log.log(f"to resume: {resume_command}")
         else:
-            log.log(f"no worker had saved a checkpoint; to start over in the same folder: {go_on}")
+            log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
     elif ending.exit_code == 0:
         settings = board.rows[0].settings
         if settings is not None and (line := next_command.after_finish(folder, settings, code)):

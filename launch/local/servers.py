@@ -201,7 +201,9 @@ class Server:
     """One server process, its port, its socket (if it has one) and its log."""
 
     def __init__(self, program: Program, folder: Path, fixed_port: int | None, near: Path | None = None) -> None:
-        self.program, self.folder, self.log = program, folder, folder / "log.txt"
+        self.program = program
+        self.folder = folder
+        self.log = folder / "log.txt"
         self._near = near
         self.version = importlib.metadata.version("fakeredis") if program.path is None else None
         self._fixed_port = fixed_port
@@ -225,7 +227,8 @@ class Server:
         Raises:
             UsageError: the server exited or does not respond; the message has the last lines of its log.
         """
-        tries, deadline = 1, time.monotonic() + timeout_s
+        tries = 1
+        deadline = time.monotonic() + timeout_s
         while not self._answers():
             interrupts.check()
             if self.process.poll() is not None:

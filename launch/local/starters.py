@@ -84,7 +84,8 @@ class Forks:
     """All workers are forks of one server, which first prepares the data."""
 
     def __init__(self, plan: Plan) -> None:
-        self._command, self._code_words = plan.commands.forks, plan.code_words
+        self._command = plan.commands.forks
+        self._code_words = plan.code_words
         self._closing = contextlib.ExitStack()
         self._started: Sequence[processes.Process] = ()
 
@@ -130,7 +131,8 @@ class Preparation:
     """Presents the fork server's data preparation as a process, which ends when the server is ready or exits."""
 
     def __init__(self, server: processes.Child, told: Forked) -> None:
-        self._server, self._told = server, told
+        self._server = server
+        self._told = told
         self.pid = server.pid
         self.returncode: int | None = None
 

@@ -30,7 +30,7 @@ NOT_LISTENING = (-signal.SIGTERM, -signal.SIGUSR2)
 
 
 @dataclass(frozen=True)
-class Ending:
+class RunOutcome:
     """How the run ended: the exit code, the worker whose error ended the run, and the workers that ended alone."""
 
     exit_code: int
@@ -49,21 +49,25 @@ class Supervisor:
         log: Log,
         limits: Limits,
         update: Callable[[], None],
-        goes_on: bool = False,
+        survives_errors: bool = False,
     ) -> None:
         """`update` is called several times a second, to refresh the display.
 
-        `servers` is None for a fleet on remote hosts. With `goes_on`, a worker's error does not stop the others.
+        `servers` is None for a fleet on remote hosts. With `survives_errors`, one worker's error stops no other.
         """
-        self._fleet, self._servers, self._interrupts = fleet, servers, interrupts
-        self._log, self._limits, self._update = log, limits, update
+        self._fleet = fleet
+        self._servers = servers
+        self._interrupts = interrupts
+        self._log = log
+        self._limits = limits
+        self._update = update
         self._lost: list[Worker] = []
         self._alone: list[Worker] = []
-        self._goes_on = goes_on
+        self._goes_on = survives_errors
         self._failed: list[Worker] = []
         self._awaited: list[int] = []
 
-    def run(self) -> Ending:
+    def run(self) -> RunOutcome:
         """Watch until all workers have ended, those restarted by hand included."""
         while True:
             failed: list[Worker] = []
@@ -83,10 +87,10 @@ class Supervisor:
                 return self._stop_together()
             if not self._fleet.running and not self._await_adopted():
                 return self._all_ended()
-            self._look()
+            self._refresh()
             self._interrupts.wait(POLL_S)
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         self._update()
         for server in self._servers.newly_dead() if self._servers else ():
             how = processes.how_it_ended(server.process.returncode)
@@ -131,17 +135,17 @@ class Supervisor:
                 self._log.log(f"{names}, restarted by hand, still runs; the Redis servers stay up for it")
         return bool(adopted)
 
-    def _all_ended(self) -> Ending:
+    def _all_ended(self) -> RunOutcome:
         for worker in self._lost:
             self._log_failed(worker, f"had died: {processes.how_it_ended(worker.code)}")
         for worker in self._failed[:1]:
             self._log_failed(worker, f"had failed ({processes.how_it_ended(worker.code)})")
-            return Ending(worker.code or 1, worker)
+            return RunOutcome(worker.code or 1, worker)
         if self._alone:
-            return Ending(ISOLATED, alone=tuple(self._alone))
-        return Ending(1 if self._lost else 0)
+            return RunOutcome(ISOLATED, alone=tuple(self._alone))
+        return RunOutcome(1 if self._lost else 0)
 
-    def _stop_others(self, failed: Worker) -> Ending:
+    def _stop_others(self, failed: Worker) -> RunOutcome:
         code = failed.code
         assert code is not None, "the worker has ended"
         how = processes.how_it_ended(code)
@@ -149,14 +153,14 @@ class Supervisor:
         before = self._interrupts.count
 
         def hurry() -> bool:
-            self._look()
+            self._refresh()
             return self._interrupts.count > before
 
         self._fleet.terminate(self._limits.terminate_s, hurry)
         self._log_left()
-        return Ending(code, failed)
+        return RunOutcome(code, failed)
 
-    def _stop_together(self) -> Ending:
+    def _stop_together(self) -> RunOutcome:
         grace_s = self._limits.together_s
         self._log.log(
             f"{self._interrupts.name}: the workers agree on a last step and save (up to {grace_s:.0f} s); "
@@ -165,7 +169,7 @@ class Supervisor:
         ended_before = {worker.number for worker in self._fleet.workers if worker.code is not None}
 
         def hurry() -> bool:
-            self._look()
+            self._refresh()
             return self._interrupts.count > 1
 
         killed = self._fleet.stop_together(grace_s, hurry)
@@ -181,7 +185,7 @@ class Supervisor:
                 how = processes.how_it_ended(worker.code)
                 self._log_failed(worker, f"did not end cleanly ({how})", f"; its log: {worker.log}")
         self._log_left()
-        return Ending(self._interrupts.exit_code)
+        return RunOutcome(self._interrupts.exit_code)
 
     def _log_left(self) -> None:
         """Log the workers restarted by hand. They are the user's processes, so they are signalled but never killed."""

@@ -20,7 +20,7 @@ from degan.settings.schema.data import Data
 MOST_COPIES = 10
 
 
-class Division(NamedTuple):
+class PartAssignment(NamedTuple):
     """The assignment of samples to parts.
 
     Attributes:
@@ -34,7 +34,7 @@ class Division(NamedTuple):
     warnings: list[str]
 
 
-def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> Division:
+def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> PartAssignment:
     """Assign the samples of user-provided parts. Raises DataError if a history is damaged."""
     before = history.of_run(data)
     rules, inherited = _rules(data, before)
@@ -44,7 +44,7 @@ def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data)
         "are left out; to test on them, start without init_from"
     ]
     parts = [None if is_known else is_one for is_one, is_known in zip(is_test, are_known, strict=True)]
-    return Division(parts, rules, inherited, left_out * any(are_known) + _warnings(parts, contents, inherited))
+    return PartAssignment(parts, rules, inherited, left_out * any(are_known) + _warnings(parts, contents, inherited))
 
 
 def of_one_dataset(
@@ -53,7 +53,7 @@ def of_one_dataset(
     labels: Sequence[int],
     groups: Sequence[int],
     data: Data,
-) -> Division:
+) -> PartAssignment:
     """Assign the samples of a single dataset. Raises DataError if a history is damaged.
 
     Args:
@@ -76,7 +76,7 @@ def of_one_dataset(
     is_torn = any(name in tested for name, is_one in zip(names, tenth, strict=True) if not is_one)
     is_test = hold_out(labels, names, fixed) if is_torn or set(fixed) != {None} else list(tenth)
     parts: list[bool | None] = [*(is_test if any(is_test) and not all(is_test) else tenth)]
-    return Division(parts, rules, inherited, _warnings(parts, contents, inherited))
+    return PartAssignment(parts, rules, inherited, _warnings(parts, contents, inherited))
 
 
 def can_have_copies(contents: Sequence[str]) -> bool:

@@ -19,7 +19,8 @@ def is_usable(take: Callable[[], Any]) -> bool:
     """Whether the user's loss, in either signature, works for their classifier on the batch that `take` returns."""
     loss = user_code.optional("loss")
     with user_code.same_numbers(), torch.no_grad(), contextlib.suppress(UsageError):
-        batch, network = take(), user_code.made("classifier", "classifier.name")
+        batch = take()
+        network = user_code.made("classifier", "classifier.name")
         if not isinstance(network, torch.nn.Module):
             return False
         network.eval()

@@ -37,7 +37,7 @@ _HELD_OUT = 0.1
 _SEED = 20251
 
 
-class Columns:
+class PairedColumns:
     """Zips separate samples and labels into a dataset of pairs. Raises UsageError if their lengths differ."""
 
     def __init__(self, samples: Any, labels: Any, fields: Mapping[Any, Any] | None = None) -> None:
@@ -45,7 +45,9 @@ class Columns:
             raise UsageError(
                 f"your data has {len(samples):,} samples but {len(labels):,} labels; give each sample one label"
             )
-        self.samples, self.labels, self.fields = samples, labels, fields
+        self.samples = samples
+        self.labels = labels
+        self.fields = fields
         self.classes = None if fields is None else fields.get("classes")
 
     def __len__(self) -> int:
@@ -128,9 +130,9 @@ def _dataset(given: Any, column: str | None = None) -> Any:
         samples, labels = _named(columns, "your data", column)
         if labels is None:
             return _dataset(samples)
-        return Columns(_dataset(samples), _dataset(labels), columns)
+        return PairedColumns(_dataset(samples), _dataset(labels), columns)
     if isinstance(given, tuple | list) and len(given) == 2 and are_labels(*given):
-        return Columns(_dataset(given[0]), _dataset(given[1]))
+        return PairedColumns(_dataset(given[0]), _dataset(given[1]))
     if not (hasattr(given, "__getitem__") and hasattr(given, "__len__")) or _shape(given) == ():
         raise UsageError(f"your dataset is a {type(given).__name__}; expected {WANTED}")
     return given
@@ -184,7 +186,7 @@ def named_key(fields: Mapping[Any, Any], column: str) -> Any:
 
 def check_column(dataset: Any, column: str | None) -> None:
     """Refuse a `data.label_column` that would be ignored, because the items have no keys. Raises UsageError."""
-    has_keys = isinstance(dataset, Columns) and dataset.fields is not None
+    has_keys = isinstance(dataset, PairedColumns) and dataset.fields is not None
     if column is None or not len(dataset) or has_keys:
         return
     if _fields(user_code.call("dataset", dataset.__getitem__, 0)) is None:

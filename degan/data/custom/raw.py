@@ -42,7 +42,7 @@ OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
 
-class Rows:
+class ZippedColumns:
     """Zips columns into a dataset of tuples, named tuples or dicts. Raises DataError if their lengths differ."""
 
     def __init__(self, columns: Sequence[Any] | Mapping[Any, Any]) -> None:
@@ -70,7 +70,9 @@ class RawSource(Source):
 
     def __init__(self, part: RawPart, classes: Sequence[str], class_names: Sequence[str]) -> None:
         super().__init__(part.labels, classes, ())
-        self._dataset, self._numbers, self._class_names = part.dataset, part.numbers, tuple(class_names)
+        self._dataset = part.dataset
+        self._numbers = part.numbers
+        self._class_names = tuple(class_names)
         self._collate = user_code.optional("collate_fn")
 
     @property
@@ -159,10 +161,12 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     found = _with_labels_at(key, datasets, data, valid)
     if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
         # Earlier releases used the first conventional name, even if `label` came later.
-        stored, first = history.first_release(data), raw_labels.usual_keys(item)[0]
+        stored = history.first_release(data)
+        first = raw_labels.usual_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
         if stored is not None and is_label and stored[0] != found.record(data.name).digest:
-            key, found = first, _with_labels_at(first, datasets, data, valid)
+            key = first
+            found = _with_labels_at(first, datasets, data, valid)
     if needs_labels and data.label_column is None and isinstance(item, Mapping):
         warn_of_guess(key)
     return found
@@ -183,7 +187,8 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
         raise DataError("your dataset has no samples")
 
     classes: Sequence[str] = (UNLABELLED,)
-    left_out, warnings = LeftOut(), list[str]()
+    left_out = LeftOut()
+    warnings = list[str]()
     if data.classes or data.label_map:
         parts, classes, warnings = as_declared(parts, key, data, left_out)
         names = classes
@@ -265,7 +270,7 @@ def _dataset(given: Any) -> Any:
     if isinstance(given, Mapping) and len(given) > 2 and set(given) == set(range(len(given))):
         return [given[number] for number in range(len(given))]
     if isinstance(given, Mapping | tuple) or isinstance(given, list) and len(given) == 2:
-        rows = Rows(given)
+        rows = ZippedColumns(given)
         is_plain = not hasattr(given, "_make") and all(isinstance(one, torch.Tensor) for one in given)
         return TensorDataset(*given) if is_plain else rows
     if isinstance(given, IterableDataset | str) or not (hasattr(given, "__getitem__") and hasattr(given, "__len__")):

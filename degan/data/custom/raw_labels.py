@@ -69,7 +69,9 @@ class Relabelled:
     """A dataset whose labels are mapped through a table. Labels that are not in the table are unchanged."""
 
     def __init__(self, dataset: Any, key: Any, table: Mapping[Any, int]) -> None:
-        self._dataset, self._key, self._table = dataset, key, table
+        self._dataset = dataset
+        self._key = key
+        self._table = table
 
     def __len__(self) -> int:
         return len(self._dataset)

@@ -99,7 +99,8 @@ def divided(
     warnings: list[str] = []
     if before is not None and before.digests == (digest,):
         recorded = {entry.name: entry.is_test for entry in before.entries}
-        is_test, record = [recorded.get(name) for name in names], before
+        is_test = [recorded.get(name) for name in names]
+        record = before
     else:
         items = (
             user_code.call("dataset", items_of, part.dataset, [one])[0]

@@ -27,7 +27,7 @@ EIGHT_BITS = (GREY, COLOUR, BYTES)
 _LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 
 
-class Sample(NamedTuple):
+class ParsedSample(NamedTuple):
     """A sample before scaling.
 
     Attributes:
@@ -58,7 +58,7 @@ class Sample(NamedTuple):
             return pixels_of(self.values, self.shape[0], {})
         return np.asarray(self.values)
 
-    def fitted(self, size: int | None, channels: int | None) -> Sample:
+    def fitted(self, size: int | None, channels: int | None) -> ParsedSample:
         """Centre-crop and resize an image, and convert it to grey if `channels` is 1.
 
         Raises ValueError for a non-image.
@@ -71,7 +71,7 @@ class Sample(NamedTuple):
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
             pixels = pixels_of(self.values, wanted, {}, size)
             image = Image.fromarray(pixels[0] if wanted == 1 else pixels.transpose(1, 2, 0))
-            return Sample(kind_of(image.mode), image)
+            return ParsedSample(kind_of(image.mode), image)
 
         planes = np.asarray(self.values, dtype=np.float32)
         planes = planes[None] if planes.ndim == 2 else planes.transpose(2, 0, 1)[:3] if self.is_last else planes
@@ -80,7 +80,7 @@ class Sample(NamedTuple):
         if size is not None:
             squares = (ImageOps.fit(Image.fromarray(one), (size, size), Image.Resampling.BILINEAR) for one in planes)
             planes = np.stack([np.asarray(square) for square in squares])
-        return Sample(self.kind, planes.round().astype(np.uint8) if self.kind == BYTES else planes)
+        return ParsedSample(self.kind, planes.round().astype(np.uint8) if self.kind == BYTES else planes)
 
     def tensor(self, shape: tuple[int, ...], scales: dict[str, Scale]) -> torch.Tensor:
         """Return the sample as float32 of `shape`. A greyscale image is expanded to 3 channels if necessary.
@@ -111,7 +111,7 @@ def common(one: tuple[int, ...], other: tuple[int, ...]) -> tuple[int, ...] | No
     return (3, *one[1:]) if fits else None
 
 
-def read(given: Any) -> Sample:
+def read(given: Any) -> ParsedSample:
     """Parse a sample of a dataset.
 
     Raises:
@@ -120,7 +120,7 @@ def read(given: Any) -> Sample:
         OSError: Pillow cannot read the image.
     """
     if isinstance(given, Image.Image):
-        return Sample(kind_of(given.mode), upright(given))
+        return ParsedSample(kind_of(given.mode), upright(given))
     is_tensor = isinstance(given, torch.Tensor)
     if is_tensor:
         given = given.detach().cpu()
@@ -134,16 +134,16 @@ def read(given: Any) -> Sample:
         shape = in_words(array.shape) or "a single value"
         raise ValueError(f"it is {shape}; expected a vector, or channels x height x width")
     is_last = array.ndim == 3 and _is_last(array.shape, is_tensor)
-    is_picture = is_last or (array.ndim == 2 and not is_tensor)
-    if is_picture and array.dtype.kind == "b":
+    is_image = is_last or (array.ndim == 2 and not is_tensor)
+    if is_image and array.dtype.kind == "b":
         array = array.astype(np.uint8) * 255
-    if is_picture and array.dtype == np.uint8:
-        picture = Image.fromarray(np.ascontiguousarray(array.squeeze(2) if array.shape[2:] == (1,) else array))
-        return Sample(kind_of(picture.mode), picture)
+    if is_image and array.dtype == np.uint8:
+        image = Image.fromarray(np.ascontiguousarray(array.squeeze(2) if array.shape[2:] == (1,) else array))
+        return ParsedSample(kind_of(image.mode), image)
     if is_last:
-        return Sample(FLOATS if array.dtype.kind == "f" else INTEGERS, array, is_last)
-    kind = BYTES if array.dtype == np.uint8 else INTEGERS if is_picture and array.dtype.kind in "ui" else FREE
-    return Sample(kind, array[None] if array.ndim == 2 else array)
+        return ParsedSample(FLOATS if array.dtype.kind == "f" else INTEGERS, array, is_last)
+    kind = BYTES if array.dtype == np.uint8 else INTEGERS if is_image and array.dtype.kind in "ui" else FREE
+    return ParsedSample(kind, array[None] if array.ndim == 2 else array)
 
 
 def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:

@@ -24,7 +24,7 @@ from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
 from degan.data.custom.given import TESTS, check_column, datasets_of, numbers_of_parts, parted
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, Sample, common, in_words, read
+from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, ParsedSample, common, in_words, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
@@ -160,8 +160,8 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     check_column(datasets[0], data.label_column)
     # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.same_numbers():
-        train = _look(of_train, ranges)
-        test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
+        train = _scan(of_train, ranges)
+        test = _scan(of_test, ranges) if len(of_test.numbers) else _ScannedPart(of_test, train.shape, [], [], b"")
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
@@ -175,9 +175,13 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     before = history.of_run(data)
     # A run without a history must keep its original labels to resume.
     is_unrecorded = before is None and history.first_release(data) is not None
-    classes, labels = agree(names, [part.labels if is_unrecorded else _by(names, part) for part in (train, test)])
-    own_classes, mapped = classes, None
-    left_out, warnings = LeftOut(), list(_doubts_of_values(ranges, shape, data))
+    classes, labels = agree(
+        names, [part.labels if is_unrecorded else _renumbered(names, part) for part in (train, test)]
+    )
+    own_classes = classes
+    mapped = None
+    left_out = LeftOut()
+    warnings = list(_value_warnings(ranges, shape, data))
     if data.classes or data.label_map:
         counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
         mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
@@ -203,10 +207,10 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     }
     if valid is not None:
         try:
-            looked, of_valid = _look_at_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
+            scanned, of_valid = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
             if mapped is not None:
-                looked, of_valid = _mapped(looked, [own_classes[label] for label in of_valid], mapped, left_out)
-            sources["valid"] = OwnSource(looked, of_valid, classes, shape, scales)
+                scanned, of_valid = _mapped(scanned, [own_classes[label] for label in of_valid], mapped, left_out)
+            sources["valid"] = OwnSource(scanned, of_valid, classes, shape, scales)
             for number in range(len(of_valid)):
                 sources["valid"].take([number])
         except UsageError as error:
@@ -242,7 +246,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             *warnings,
             *(divided.warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
-            *_doubts_of_parts(train, test, np.concatenate(labels), () if data.classes else classes),
+            *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
         # Samples may be randomly augmented, so the digest covers only the labels.
         content=lambda: labels,
@@ -253,16 +257,18 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     )
 
 
-def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.ndarray]:
+def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
     """Scan a validation part, and map its labels to the other parts' classes. Raises UsageError on a mismatch."""
-    looked = _look(items, Ranges())
+    scanned = _scan(items, Ranges())
     own = names_of(items.dataset, items.label_column)
     if not set(own) <= set(classes):
         raise DataError(f"its classes are {', '.join(own)}; give all parts the same ones")
-    return looked, agree(classes, [_by(classes, looked)])[1][0]
+    return scanned, agree(classes, [_renumbered(classes, scanned)])[1][0]
 
 
-def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut) -> tuple[_Looked, np.ndarray]:
+def _mapped(
+    part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
+) -> tuple[_ScannedPart, np.ndarray]:
     """Return the samples of a part that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
@@ -271,7 +277,7 @@ def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut
     return part.at(kept), np.array([mapped.numbers[names[place]] for place in kept], dtype=np.int64)
 
 
-def _by(names: Sequence[str], part: _Looked) -> list[Label]:
+def _renumbered(names: Sequence[str], part: _ScannedPart) -> list[Label]:
     """Renumber a part's labels by the classes of all parts, since its dataset may list fewer. Raises DataError."""
     moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
     return [
@@ -280,24 +286,33 @@ def _by(names: Sequence[str], part: _Looked) -> list[Label]:
 
 
 def _divided(
-    train: _Looked, test: _Looked, labels: list[np.ndarray], is_single: bool, patients: np.ndarray | None, data: Data
-) -> tuple[tuple[_Looked, np.ndarray], tuple[_Looked, np.ndarray], division.Division]:
+    train: _ScannedPart,
+    test: _ScannedPart,
+    labels: list[np.ndarray],
+    is_single: bool,
+    patients: np.ndarray | None,
+    data: Data,
+) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
     """Apply `degan.data.custom.division`, and return both parts with their labels."""
-    contents, given = [*train.contents, *test.contents], [False] * len(train.contents) + [True] * len(test.contents)
+    contents = [*train.contents, *test.contents]
+    given = [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
         divided = division.of_given_parts(given, contents, data)
         kept = [place for place, part in enumerate(divided.is_test[len(train.contents) :]) if part]
         return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
 
-    numbers, of_all = np.concatenate([train.items.numbers, test.items.numbers]), np.concatenate(labels)
+    numbers = np.concatenate([train.items.numbers, test.items.numbers])
+    of_all = np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
     divided = division.of_one_dataset(given, contents, of_all.tolist(), groups.tolist(), data)
     if divided.is_test == given:
         return (train, labels[0]), (test, labels[1]), divided
     items = dataclasses.replace(train.items, numbers=numbers)
-    both = _Looked(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
-    order, is_test = np.argsort(numbers), np.array(divided.is_test)
-    trained, tested = order[~is_test[order]], order[is_test[order]]
+    both = _ScannedPart(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
+    order = np.argsort(numbers)
+    is_test = np.array(divided.is_test)
+    trained = order[~is_test[order]]
+    tested = order[is_test[order]]
     return (both.at(trained.tolist()), of_all[trained]), (both.at(tested.tolist()), of_all[tested]), divided
 
 
@@ -311,7 +326,7 @@ class _Items:
     channels: int | None = None
     label_column: str | None = None
 
-    def read(self, number: int) -> tuple[Sample, Any]:
+    def read(self, number: int) -> tuple[ParsedSample, Any]:
         """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
@@ -325,7 +340,7 @@ class _Items:
 
 
 @dataclass(frozen=True)
-class _Looked:
+class _ScannedPart:
     """A part after each of its items has been scanned.
 
     Attributes:
@@ -340,14 +355,14 @@ class _Looked:
     contents: list[str]
     digest: bytes
 
-    def at(self, places: list[int]) -> _Looked:
+    def at(self, places: list[int]) -> _ScannedPart:
         """Return the subset at these positions."""
         if places == list(range(len(self.labels))):
             return self
         items = dataclasses.replace(self.items, numbers=self.items.numbers[places])
         contents = [self.contents[place] for place in places]
         digest = hashlib.sha256("".join(contents).encode()).digest()
-        return _Looked(items, self.shape, [self.labels[place] for place in places], contents, digest)
+        return _ScannedPart(items, self.shape, [self.labels[place] for place in places], contents, digest)
 
 
 class OwnSource(Source):
@@ -355,7 +370,7 @@ class OwnSource(Source):
 
     def __init__(
         self,
-        part: _Looked,
+        part: _ScannedPart,
         labels: np.ndarray,
         classes: Sequence[str],
         sample_shape: tuple[int, ...],
@@ -376,7 +391,7 @@ class OwnSource(Source):
             samples = [scaled(one) if one.dtype == torch.uint8 else one for one in samples]
         return torch.stack(samples)
 
-    def _compact(self, sample: Sample) -> torch.Tensor:
+    def _compact(self, sample: ParsedSample) -> torch.Tensor:
         if isinstance(sample.values, Image.Image):
             return torch.from_numpy(np.array(pixels_of(sample.values, self.sample_shape[0], self._scales)))
         if sample.kind == BYTES:
@@ -386,7 +401,7 @@ class OwnSource(Source):
     def content(self) -> Content:
         return [self._digest, repr(sorted(self._scales.items())).encode() if self._scales else b""]
 
-    def _read(self, index: int) -> Sample:
+    def _read(self, index: int) -> ParsedSample:
         """Read one sample. Raises DataError if its shape or kind of values was not seen in the startup scan."""
         number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
@@ -400,7 +415,7 @@ class OwnSource(Source):
 # --- the startup scan -----------------------------------------------------------------------------
 
 
-def _look(items: _Items, ranges: Ranges) -> _Looked:
+def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
     """Scan each item of a part, and widen `ranges` to include its values.
 
     Raises:
@@ -410,7 +425,8 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
         raise DataError("your dataset has no samples")
     shape: tuple[int, ...] = ()
     labels: list[Label] = []
-    contents, digest = [], hashlib.sha256()
+    contents = []
+    digest = hashlib.sha256()
     for number in items.numbers.tolist():
         sample, given = items.read(number)
         try:
@@ -430,10 +446,10 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
         ranges.widen(sample.kind, float(values.min()), float(values.max()))
         digest.update(content := values.tobytes())
         contents.append(history.hashed(content))
-    return _Looked(items, shape, labels, contents, digest.digest())
+    return _ScannedPart(items, shape, labels, contents, digest.digest())
 
 
-def _shape(number: int, sample: Sample, before: tuple[int, ...]) -> tuple[int, ...]:
+def _shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[int, ...]:
     """Return the common shape of this sample and the previous ones. Raises DataError if there is none."""
     shape = common(sample.shape, before)
     if shape is None:
@@ -462,7 +478,7 @@ def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
         yield f"{low:.3g} to {high:.3g}"
 
 
-def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
+def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
     """Warnings about images whose values are probably not what the user intends."""
     if len(shape) != 3 or data.window:
         return
@@ -481,7 +497,9 @@ def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Ite
             )
 
 
-def _doubts_of_parts(train: _Looked, test: _Looked, labels: np.ndarray, classes: Sequence[str]) -> Iterator[str]:
+def _part_warnings(
+    train: _ScannedPart, test: _ScannedPart, labels: np.ndarray, classes: Sequence[str]
+) -> Iterator[str]:
     """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
         yield f"the test samples have no labels, so all are treated as class {classes[0]}"

@@ -53,7 +53,7 @@ _ANIMATIONS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 _FRESH_NS = 2_000_000_000
 
 
-class Values(msgspec.Struct, frozen=True, array_like=True):
+class ValueRange(msgspec.Struct, frozen=True, array_like=True):
     """The lowest and highest value of a decoded image, and whether each of its bands is constant."""
 
     low: float
@@ -73,7 +73,7 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
         values: None if the image was not decoded.
         frames: its number of frames or slices; 0 for a DICOM file that is not an image.
         blank: the indices of the constant slices.
-        identifiers, window, has_text: for a DICOM file, as in `degan.data.folder.dicom.Header`.
+        identifiers, window, has_text: for a DICOM file, as in `degan.data.folder.dicom.DicomHeader`.
         image_type, planes, is_revised: likewise, and also for a NIfTI file.
         pixels: a digest that duplicates share even if their headers differ; "" for a blank or a large ordinary image.
     """
@@ -83,7 +83,7 @@ class Facts(msgspec.Struct, frozen=True, array_like=True):
     kind: str
     size: tuple[int, int]
     is_animation: bool
-    values: Values | None
+    values: ValueRange | None
     frames: int = 1
     blank: tuple[int, ...] = ()
     identifiers: tuple[str, ...] = ()
@@ -112,7 +112,9 @@ class Checker:
     """
 
     def __init__(self, root: Path, files: Sequence[File], reading: Reading) -> None:
-        self._root, self._files, self._reading = root, files, reading
+        self._root = root
+        self._files = files
+        self._reading = reading
         self._cache = _cache_file(root, reading)
         self._known = _read(self._cache)
 
@@ -122,13 +124,14 @@ class Checker:
         Raises:
             DataError: images cannot be read; the message names the first, and their number.
         """
-        tested, known = {file.key for file in test}, self._known
+        tested = {file.key for file in test}
+        known = self._known
         if new := _new(files, tested, known):
-            with _alone(self._cache):
+            with _cache_lock(self._cache):
                 # Another process may have scanned them in the meantime.
                 cached = _read(self._cache)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
-                errors = _look_at_all(self._root, _new(new, tested, known), tested, known, self._reading)
+                errors = _scan_files(self._root, _new(new, tested, known), tested, known, self._reading)
                 _write(self._cache, self._files, known)
             if errors:
                 raise _refusal(self._root, errors, len(files))
@@ -166,7 +169,7 @@ def sampled(stream: BinaryIO) -> tuple[str, bytes]:
 
 def facts_of(path: Path, file: File, reading: Reading) -> Facts:
     """Return the metadata of one file, bypassing the cache. The decoders may raise any exception."""
-    return _look_at(path, file, _Request(reading, must_decode=False))
+    return _scan_file(path, file, _Request(reading, must_decode=False))
 
 
 def unreadable(path: Path, error: Exception) -> DataError:
@@ -194,7 +197,7 @@ def _new(files: Sequence[File], tested: set[bytes], known: _Known) -> list[File]
     return [file for file in files if not is_known(file, known.get(file.key))]
 
 
-def _look_at_all(
+def _scan_files(
     root: Path, files: list[File], tested: set[bytes], known: _Known, reading: Reading
 ) -> list[tuple[File, Exception]]:
     """Add the files' metadata to `known`, and return the unreadable files with their errors, sorted."""
@@ -202,22 +205,22 @@ def _look_at_all(
         log.info("checking %s images in %s", f"{len(files):,}", shown(root))
     errors = []
 
-    def look(some: list[File]) -> None:
+    def scan(some: list[File]) -> None:
         for file in some:
             try:
-                known[file.key] = _look_at(root / file.path, file, _Request(reading, file.key in tested))
+                known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in tested))
             except Exception as error:  # The decoders raise many types.
                 # A traceback would keep the pixels in memory.
                 errors.append((file, error.with_traceback(None)))
 
     # A volume takes much memory, and pydicom holds the GIL, so more threads would not help.
     threads = _THREADS if all(file.reader == PILLOW for file in files) else _THREADS_OF_MEDICAL
-    with ThreadPoolExecutor(threads, thread_name_prefix="pictures") as pool:
-        list(pool.map(look, [files[first::threads] for first in range(threads)]))
+    with ThreadPoolExecutor(threads, thread_name_prefix="images") as pool:
+        list(pool.map(scan, [files[first::threads] for first in range(threads)]))
     return sorted(errors, key=lambda each: each[0].key)
 
 
-def _look_at(path: Path, file: File, request: _Request) -> Facts:
+def _scan_file(path: Path, file: File, request: _Request) -> Facts:
     reading, must_decode = request
     with open(path, "rb") as stream:
         digest, content = sampled(stream)
@@ -225,11 +228,12 @@ def _look_at(path: Path, file: File, request: _Request) -> Facts:
             raise ValueError("the file is empty")
         stream.seek(0)
         if file.reader == DICOM:
-            return _look_at_dicom(stream, file, digest, must_decode, reading)
+            return _scan_dicom(stream, file, digest, must_decode, reading)
         if file.reader == NIFTI:
-            return _look_at_nifti(path, file, digest, reading)
+            return _scan_nifti(path, file, digest, reading)
         with Image.open(stream) as image:
-            kind, size = kind_of(image.mode), image.size
+            kind = kind_of(image.mode)
+            size = image.size
             is_animation = image.format in _ANIMATIONS and bool(getattr(image, "is_animated", False))
             end = _ENDS.get(image.format or "")
             is_cut = end is None or not content.rstrip(b"\0").endswith(end)
@@ -238,8 +242,9 @@ def _look_at(path: Path, file: File, request: _Request) -> Facts:
     return Facts(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
-def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, reading: Reading) -> Facts:
-    header, values = dicom.header(stream, reading), None
+def _scan_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, reading: Reading) -> Facts:
+    header = dicom.header(stream, reading)
+    values = None
     if header.frames and (must_decode or not header.is_complete or header.kind in WIDE):
         stream.seek(0)
         frames = dicom.values(stream, reading)
@@ -248,7 +253,7 @@ def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool,
             raise ValueError("it has values that are not finite (NaN or infinity)")
         if len(extrema) < header.frames:
             raise ValueError(f"it has only {len(extrema)} of its {header.frames} frames")
-        values = Values(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
+        values = ValueRange(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
     facts = Facts(file.marks, digest, header.kind, header.size, False, values, header.frames)
     return msgspec.structs.replace(
         facts,
@@ -262,11 +267,12 @@ def _look_at_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool,
     )
 
 
-def _look_at_nifti(path: Path, file: File, digest: str, reading: Reading) -> Facts:
+def _scan_nifti(path: Path, file: File, digest: str, reading: Reading) -> Facts:
     slices, kind, is_series, view, image_type, is_revised = nifti.read(path, reading)
     blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
-    values = Values(float(slices.min()), float(slices.max()), len(blank) == len(slices))
-    size, planes = view.size(slices.shape[2], slices.shape[1]), (view.plane,) if view.plane else ()
+    values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
+    size = view.size(slices.shape[2], slices.shape[1])
+    planes = (view.plane,) if view.plane else ()
     facts = Facts(file.marks, digest, kind, size, is_series, values, len(slices), blank)
     pixels = "" if values.is_constant else sha256_of([slices])[:16]
     return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
@@ -285,14 +291,15 @@ def _of_small_image(stream: BinaryIO) -> str:
 def _of_rest(stream: BinaryIO, start: int) -> str:
     """Return the digest of the stored pixels at the end of a DICOM file; "" for a blank image."""
     stream.seek(start)
-    digest, is_blank = hashlib.sha256(), True
+    digest = hashlib.sha256()
+    is_blank = True
     while chunk := stream.read(2**22):
         digest.update(chunk)
         is_blank = is_blank and chunk[2:] == chunk[:-2]
     return "" if is_blank else digest.hexdigest()[:16]
 
 
-def _decoded(image: Image.Image) -> Values:
+def _decoded(image: Image.Image) -> ValueRange:
     """Decode a complete image. Raises ValueError for a non-finite value."""
     image.draft(None, (64, 64))
     image.load()
@@ -304,7 +311,7 @@ def _decoded(image: Image.Image) -> Values:
     else:
         extrema = np.array((image.convert("RGBA") if image.mode in ("P", "PA") else image).getextrema())
     lows, highs = extrema.reshape(-1, 2).T.tolist()  # per band
-    return Values(float(min(lows)), float(max(highs)), is_constant=lows == highs)
+    return ValueRange(float(min(lows)), float(max(highs)), is_constant=lows == highs)
 
 
 def _refusal(root: Path, errors: list[tuple[File, Exception]], count: int) -> DataError:
@@ -339,7 +346,7 @@ def _cache_file(root: Path, reading: Reading) -> Path | None:
         return None
 
 
-def _alone(cache: Path | None) -> contextlib.ExitStack:
+def _cache_lock(cache: Path | None) -> contextlib.ExitStack:
     """Lock a cache file. If locking fails, several processes merely scan the same images."""
     held = contextlib.ExitStack()
     try:

@@ -25,7 +25,7 @@ import numpy as np
 
 from degan.data.extras import library
 from degan.data.folder import dicom_jpeg
-from degan.data.folder.geometry import View, view_of
+from degan.data.folder.geometry import SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, SCREEN, SECTION, Reading
 from degan.data.history import hashed
 from degan.data.names import normal
@@ -50,7 +50,7 @@ _NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
 _SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
 
 
-class Header(NamedTuple):
+class DicomHeader(NamedTuple):
     """The header fields that degan uses.
 
     Attributes:
@@ -85,7 +85,7 @@ def begins_like(start: bytes) -> bool:
     return start[128:132] == b"DICM" or (start[:2] == b"\x08\x00" and start[3:4] == b"\0" and start[2] <= 0x16)
 
 
-def header(stream: BinaryIO, reading: Reading) -> Header:
+def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     """Read the header of a file. pydicom may raise any exception."""
     dataset = _dataset(stream, defer_size=256)
     name = next((name for name in _PIXELS if name in dataset), None)
@@ -100,12 +100,14 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
     )
     if name is None or is_derived:
-        return Header(GREY, (0, 0), 0)
+        return DicomHeader(GREY, (0, 0), 0)
 
     if not dataset.get("Rows") or not dataset.get("Columns"):
         raise ValueError("its header has no image size")
-    size, frames = (int(dataset.Columns), int(dataset.Rows)), int(dataset.get("NumberOfFrames") or 1)
-    syntax, is_complete = dataset.file_meta.TransferSyntaxUID, False
+    size = (int(dataset.Columns), int(dataset.Rows))
+    frames = int(dataset.get("NumberOfFrames") or 1)
+    syntax = dataset.file_meta.TransferSyntaxUID
+    is_complete = False
     pixels_at = 0 if syntax.is_deflated else getattr(dataset.get_item(name, keep_deferred=True), "value_tell", 0)
     if not syntax.is_compressed and not syntax.is_deflated:
         element = dataset.get_item(name, keep_deferred=True)
@@ -120,7 +122,7 @@ def header(stream: BinaryIO, reading: Reading) -> Header:
     is_remapped = bool(dataset.get("VOILUTSequence")) or (
         scale is not None and any(_has_other_window(dataset, number, scale) for number in described)
     )
-    return Header(
+    return DicomHeader(
         kind=_kind(dataset),
         size=views[0].size(*size),
         frames=frames,
@@ -190,7 +192,8 @@ def _dataset(source: Path | BinaryIO, defer_size: int | None = None) -> Any:
 
 
 def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarray]:
-    pixels, syntax = _pydicom().pixels, dataset.file_meta.TransferSyntaxUID
+    pixels = _pydicom().pixels
+    syntax = dataset.file_meta.TransferSyntaxUID
     if _needs_plugin(syntax):
         decoder = pixels.decoders.base.Decoder(syntax)
         decoder.add_plugin("imagecodecs", (dicom_jpeg.__name__, dicom_jpeg.decode_frame.__name__))
@@ -227,9 +230,9 @@ def _terms(dataset: Any) -> list[str]:
     return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
 
 
-def _view(dataset: Any, number: int, reading: Reading) -> View:
+def _view(dataset: Any, number: int, reading: Reading) -> SliceView:
     if reading.is_first:
-        return View()
+        return SliceView()
     oriented = _item(dataset, number, "PlaneOrientationSequence")
     if "RECON TOMO" in _terms(dataset) and dataset.get("DetectorInformationSequence"):
         oriented = dataset.DetectorInformationSequence[0]
@@ -264,7 +267,8 @@ def _kind(dataset: Any) -> str:
 
 
 def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading) -> np.ndarray:
-    kind, pixels = _kind(dataset), _pydicom().pixels
+    kind = _kind(dataset)
+    pixels = _pydicom().pixels
     if dataset.get("PhotometricInterpretation") == "PALETTE COLOR":
         frame = pixels.apply_color_lut(frame, dataset)[..., :3]
         return Scale(0, np.iinfo(frame.dtype).max if frame.max() > 255 else 255).apply(frame)

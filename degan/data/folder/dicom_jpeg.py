@@ -17,7 +17,8 @@ from degan.data.extras import library
 # Baseline, extended, lossless, and lossless with first-order prediction; lossless and near-lossless JPEG-LS.
 _JPEG = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (50, 51, 57, 70))
 _JPEG_LS = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (80, 81))
-_SCAN, _END = b"\xff\xda", b"\xff\xd9"
+_SCAN = b"\xff\xda"
+_END = b"\xff\xd9"
 
 DECODER_DEPENDENCIES = dict.fromkeys((*_JPEG, *_JPEG_LS), ("imagecodecs",))
 

@@ -36,7 +36,8 @@ class FirstLists(Lists):
 
     def __init__(self, tree: Folder, left_out: LeftOut) -> None:
         super().__init__()
-        self._tree, self._left_out = tree, left_out
+        self._tree = tree
+        self._left_out = left_out
         self._read: dict[str, dict[str, str]] = {}
 
     def classes(self, folder: Folder) -> list[Folder]:
@@ -73,9 +74,10 @@ class FirstLists(Lists):
             return {}
         by_path, missing = _matched(by_name, place, where)
         if not by_name:
-            by_path = {file.path: ALL for file in place.pictures()}
+            by_path = {file.path: ALL for file in place.all_images()}
         if by_path:
-            self._read[path], self.used[path] = by_path, ["labels"]
+            self._read[path] = by_path
+            self.used[path] = ["labels"]
             self._left_out.add(MISSING, *missing)
         return by_path
 
@@ -114,12 +116,13 @@ def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[s
     """
     start = len(folder.path) + 1 if folder.path else 0
     by_name: dict[bytes, list[str]] = {}
-    for file in folder.pictures():
+    for file in folder.all_images():
         parts = file.path[start:].split("/")
         names = {"/".join(parts[depth:]) for depth in range(len(parts))}
         for name in names | {os.path.splitext(name)[0] for name in names}:
             by_name.setdefault(normal(name), []).append(file.path)
-    by_path, missing = {}, []
+    by_path = {}
+    missing = []
     for name, label in labels.items():
         paths = by_name.get(normal(name)) or by_name.get(normal(os.path.splitext(name)[0]), [])
         exact = [path for path in paths if normal(path[start:]) == normal(name)]

@@ -31,7 +31,7 @@ _SHOWN = {
 _SQUARE = 1e-3
 
 
-class View(NamedTuple):
+class SliceView(NamedTuple):
     """The transform from a stored slice to its display orientation.
 
     Attributes:
@@ -48,7 +48,7 @@ class View(NamedTuple):
 
     @property
     def is_as_stored(self) -> bool:
-        return self == View(self.plane)
+        return self == SliceView(self.plane)
 
     def apply(self, values: np.ndarray, rows_axis: int = 0) -> np.ndarray:
         """Transpose and flip the axes `rows_axis` and `rows_axis + 1`."""
@@ -61,7 +61,7 @@ class View(NamedTuple):
         return round(width / min(self.aspect, 1)), round(height * max(self.aspect, 1))
 
 
-def view_of(directions: Sequence[float], spacing: Sequence[float]) -> View:
+def view_of(directions: Sequence[float], spacing: Sequence[float]) -> SliceView:
     """The view of a slice. Directions or spacings that are missing or invalid change nothing.
 
     Args:
@@ -72,12 +72,13 @@ def view_of(directions: Sequence[float], spacing: Sequence[float]) -> View:
     aspect = spacing[0] / spacing[1] if is_spaced else 1.0
     aspect = 1.0 if abs(aspect - 1) < _SQUARE else aspect
     if len(directions) != 6 or not all(map(math.isfinite, directions)):
-        return View(aspect=aspect)
+        return SliceView(aspect=aspect)
 
-    right, down = directions[:3], directions[3:]
+    right = directions[:3]
+    down = directions[3:]
     normal = [abs(right[axis - 2] * down[axis - 1] - right[axis - 1] * down[axis - 2]) for axis in range(3)]
     if not any(normal):
-        return View(aspect=aspect)
+        return SliceView(aspect=aspect)
     plane = PLANES[normal.index(max(normal))]
 
     to_right, to_bottom = _SHOWN[plane]
@@ -85,7 +86,7 @@ def view_of(directions: Sequence[float], spacing: Sequence[float]) -> View:
     transposed = _dot(right, to_bottom), _dot(down, to_right)
     is_transposed = sum(map(abs, transposed)) > sum(map(abs, as_stored))
     rows, columns = (1 if cosine >= 0 else -1 for cosine in (transposed if is_transposed else as_stored))
-    return View(plane, is_transposed, (rows, columns), 1 / aspect if is_transposed else aspect)
+    return SliceView(plane, is_transposed, (rows, columns), 1 / aspect if is_transposed else aspect)
 
 
 def _dot(one: Sequence[float], other: Sequence[float]) -> float:

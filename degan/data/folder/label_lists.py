@@ -23,7 +23,7 @@ import msgspec
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
 from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES, role
-from degan.data.folder.tables import Table
+from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import File, Folder, stem_of
 from degan.data.guesses import Guesses, line
 from degan.data.names import normal, shown
@@ -47,7 +47,7 @@ _STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient")
 _MEANINGS = {"labels": "the labels", "patients": "the patient", "split": "the parts"}
 
 
-class Column(NamedTuple):
+class ListColumn(NamedTuple):
     """A column of a list: the list's path, the title, and the values by the path of each image that has one."""
 
     path: str
@@ -55,7 +55,7 @@ class Column(NamedTuple):
     values: dict[str, str]
 
 
-class Unclear(NamedTuple):
+class UnclearList(NamedTuple):
     """A list that yields no labels: the error, the folder that it covers, and the title closest to `label`."""
 
     error: UsageError
@@ -80,9 +80,9 @@ class Lists:
         self.labels: dict[str, str] = {}
         self.patients: dict[str, str] = {}
         self.parts: dict[str, str] = {}
-        self.guessed_patients: list[Column] = []
-        self.others: list[Column] = []
-        self.unclear: list[Unclear] = []
+        self.guessed_patients: list[ListColumn] = []
+        self.others: list[ListColumn] = []
+        self.unclear: list[UnclearList] = []
         self.errors: list[UsageError] = []
 
     def classes(self, folder: Folder) -> list[Folder]:
@@ -106,7 +106,9 @@ class LabelLists(Lists):
 
     def __init__(self, tree: Folder, left_out: LeftOut, data: Data, guesses: Guesses) -> None:
         super().__init__()
-        self._data, self._left_out, self._guesses = data, left_out, guesses
+        self._data = data
+        self._left_out = left_out
+        self._guesses = guesses
         self._declared = {*data.class_names, *map(str, data.label_map)}
         self._wants_labels = data.label_column not in (FOLDER, NONE)
         given = {"labels": data.label_column, "patients": data.group_by, "split": data.part_column}
@@ -122,12 +124,12 @@ class LabelLists(Lists):
             except UsageError as error:
                 if self._named.keys() - {"patients"} or data.label_file or data.file_column:
                     raise
-                self._pass_over(Unclear(error, place))
+                self._pass_over(UnclearList(error, place))
             if path not in self.used:
                 left_out.add(UNUSED, path)
 
         if data.label_column == NONE:
-            self.labels = {file.path: ALL for file in tree.pictures()}
+            self.labels = {file.path: ALL for file in tree.all_images()}
         for key, name, is_found in (
             ("label_column", self._named.get("labels"), self.labels),
             ("part_column", self._named.get("split"), self.parts),
@@ -160,14 +162,15 @@ class LabelLists(Lists):
         where = f"data.root: {shown(place.root / path)}"
         pairs = of_stylegan(text_files.read(place.root / path, where), where)
         if pairs == []:
-            self.labels |= {file.path: ALL for file in place.pictures()}
+            self.labels |= {file.path: ALL for file in place.all_images()}
             self.used[path] = ["labels"]
         elif pairs:
-            table = Table(where, ["file", "label"], [[str(name), str(label)] for name, label in pairs])
-            self._take(table, path, Index(place), 0, {"labels": 1})
+            table = LabelTable(where, ["file", "label"], [[str(name), str(label)] for name, label in pairs])
+            self._take(table, path, NameIndex(place), 0, {"labels": 1})
 
     def _read_table(self, place: Folder, path: str) -> None:
-        data, where = self._data, f"data.root: {shown(place.root / path)}"
+        data = self._data
+        where = f"data.root: {shown(place.root / path)}"
         titles = {*released_rules.TITLES, *self._named.values(), *filter(None, [data.file_column])}
         has_labels = data.label_file is not None or os.path.basename(path).lower().startswith("labels")
         try:
@@ -176,7 +179,9 @@ class LabelLists(Lists):
             self._skip_unreadable(error, place, has_labels)
             return
 
-        index, named, file = Index(place), None, None
+        index = NameIndex(place)
+        named = None
+        file = None
         if table is not None:
             named = _named_column(table, "label_column", self._named["labels"]) if "labels" in self._named else None
             labels = table.named((*LABELS, *DIAGNOSES)) if named is None else [named]
@@ -203,7 +208,7 @@ class LabelLists(Lists):
             raise error
         self._guesses.warn(f"{_NOT_USED}: {error}")
 
-    def _pass_over(self, unclear: Unclear) -> None:
+    def _pass_over(self, unclear: UnclearList) -> None:
         """Continue without a list, or without its labels."""
         self.errors.append(unclear.error)
         if self._wants_labels:
@@ -211,7 +216,7 @@ class LabelLists(Lists):
         else:
             self._guesses.warn(f"{_NOT_USED}: {unclear.error}")
 
-    def _file_column(self, table: Table, path: str, index: Index, labels: Sequence[int]) -> int | None:
+    def _file_column(self, table: LabelTable, path: str, index: NameIndex, labels: Sequence[int]) -> int | None:
         def matches(column: int) -> int:
             return index.count([row[column] for row in table.rows])
 
@@ -227,7 +232,9 @@ class LabelLists(Lists):
             self._guesses.note(guess, "file_column", table.titles[columns[0]])
         return next(iter(columns), None)
 
-    def _label_column(self, table: Table, place: Folder, taken: Sequence[int | None], has_labels: bool) -> int | None:
+    def _label_column(
+        self, table: LabelTable, place: Folder, taken: Sequence[int | None], has_labels: bool
+    ) -> int | None:
         """Guess the label column if no setting names it."""
         columns = released_rules.label_columns(table, taken, has_labels)
         if len(columns) == 1:
@@ -242,10 +249,10 @@ class LabelLists(Lists):
         elif self._data.label_file:
             raise error
         else:
-            self._pass_over(Unclear(error, place, table.titles[columns[0]] if columns else None))
+            self._pass_over(UnclearList(error, place, table.titles[columns[0]] if columns else None))
         return None
 
-    def _patient_column(self, table: Table, labels: int | None) -> int | None:
+    def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
             # Only for the warning about patients in two parts.
@@ -256,13 +263,13 @@ class LabelLists(Lists):
             return None
         return next((column for column in table.named(PATIENTS) if column != labels), None)
 
-    def _part_column(self, table: Table, labels: int | None) -> int | None:
+    def _part_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.part_column
         if name is None:
             return released_rules.part_column(table, labels)
         return _named_column(table, "part_column", name) if name != NONE and _titled(table, name) else None
 
-    def _take(self, table: Table, path: str, index: Index, file: int, columns: dict[str, int]) -> None:
+    def _take(self, table: LabelTable, path: str, index: NameIndex, file: int, columns: dict[str, int]) -> None:
         """Record the columns' values for the images that the column `file` names."""
         rows = [row for row in table.rows if row[file]]
         found = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
@@ -277,7 +284,7 @@ class LabelLists(Lists):
         for use, column in sorted(columns.items()):
             known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
             try:
-                self._use(use, Column(path, table.titles[column], _values(table, use, column, found, known)), known)
+                self._use(use, ListColumn(path, table.titles[column], _values(table, use, column, found, known)), known)
             except DataError as error:
                 if use in self._named or self._data.label_file and use == "labels":
                     raise
@@ -290,10 +297,11 @@ class LabelLists(Lists):
             if title and column not in of_other_use and self._data.group_by is None:
                 values = {image: row[column] for row, paths in found if row[column] for image in paths}
                 if len(set(values.values())) < len(values):
-                    self.others.append(Column(path, title, values))
+                    self.others.append(ListColumn(path, title, values))
 
-    def _use(self, use: str, column: Column, known: dict[str, str]) -> None:
-        title, key = tables.plain(column.title), _KEYS[use]
+    def _use(self, use: str, column: ListColumn, known: dict[str, str]) -> None:
+        title = tables.plain(column.title)
+        key = _KEYS[use]
         is_guess = title not in _STANDARD[use] and title != tables.plain(self._named.get(use, ""))
         if is_guess and use == "patients":
             self.guessed_patients.append(column)
@@ -310,21 +318,21 @@ class LabelLists(Lists):
     def _do_without(self, use: str, error: DataError, place: Folder) -> None:
         if use == "labels":
             # If two lists disagree, trust neither.
-            for file in place.pictures():
+            for file in place.all_images():
                 self.labels.pop(file.path, None)
-            self._pass_over(Unclear(error, place))
+            self._pass_over(UnclearList(error, place))
         elif use == "split":
             self._guesses.note(f"a column of parts is not used ({error})", "part_column", NONE)
         else:
             self._guesses.warn(f"a column of patients is not used, so a patient may be in two parts: {error}")
 
 
-def named_use(use: str, column: Column) -> str:
+def named_use(use: str, column: ListColumn) -> str:
     """Format an entry of `Lists.used`."""
     return f"{use} (column {shown(column.title)})"
 
 
-class Index:
+class NameIndex:
     """Looks up the images below a folder by the names that a list may use.
 
     A name may omit its suffix, parent folders and leading zeros, and may differ in case, as long as it matches only one
@@ -367,7 +375,7 @@ class Index:
                     f"{where}: {shown(name)} matches both {shown(paths[0])} and {shown(paths[1])}; write the full "
                     "path in the list"
                 )
-            found.append(images or [file.path for folder in folders for file in folder.pictures()])
+            found.append(images or [file.path for folder in folders for file in folder.all_images()])
         return found
 
     def _images(self, name: str) -> list[str]:
@@ -390,7 +398,7 @@ class Index:
 def by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
     """Group the labelled images below a folder into one folder per label."""
     files: dict[str, list[File]] = {}
-    for file in folder.pictures() if labels else ():
+    for file in folder.all_images() if labels else ():
         if file.path in labels:
             files.setdefault(labels[file.path], []).append(file)
     return [Folder(folder.root, folder.path, label, files[label]) for label in sorted(files, key=_order)]
@@ -413,12 +421,12 @@ def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
 
 
-def _titled(table: Table, name: str) -> list[int]:
+def _titled(table: LabelTable, name: str) -> list[int]:
     """Return the column with exactly this title, or else the non-empty ones that match up to case and punctuation."""
     return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
 
 
-def _named_column(table: Table, key: str, name: str) -> int:
+def _named_column(table: LabelTable, key: str, name: str) -> int:
     """Return the column that `data.<key>` names. Raises UsageError unless exactly one matches."""
     columns = _titled(table, name)
     if len(columns) != 1:
@@ -430,7 +438,7 @@ def _named_column(table: Table, key: str, name: str) -> int:
 
 
 def _values(
-    table: Table, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
+    table: LabelTable, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
 ) -> dict[str, str]:
     """The value of each image in a column.
 
@@ -454,7 +462,7 @@ def _values(
     return values
 
 
-def _parts(table: Table, column: int) -> dict[str, str]:
+def _parts(table: LabelTable, column: int) -> dict[str, str]:
     """Map the values of the split column to parts. Raises DataError if the training part is unclear."""
     values = sorted(table.values(column))
     answers = FLAGS.get(tables.plain(table.titles[column]))

@@ -41,7 +41,7 @@ _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation
 
 
 @dataclass(frozen=True)
-class Layout:
+class FolderLayout:
     """The class folders of each part. With a label list, there is one virtual folder per label.
 
     Attributes:
@@ -74,7 +74,7 @@ class Layout:
     def _subfolders(self) -> dict[str, str]:
         """By image path: the name of its folder at the first level below its class at which the paths diverge."""
         names: dict[str, str] = {}
-        groups = [folder.pictures() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
+        groups = [folder.all_images() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         for place in dict.fromkeys(places):
             paths = [file.path for files, its in zip(groups, places, strict=True) if its == place for file in files]
@@ -89,7 +89,7 @@ class Layout:
         return self._subfolders.get(file.path, "")
 
 
-def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Layout:
+def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> FolderLayout:
     """Find the parts and the classes in a folder.
 
     Args:
@@ -98,7 +98,8 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     Raises:
         UsageError: there are no images, or the layout is ambiguous.
     """
-    lists, is_first_release = _lists(tree, left_out, data, rules, guesses), rules <= Rules.FIRST_LISTS
+    lists = _lists(tree, left_out, data, rules, guesses)
+    is_first_release = rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
     place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
     homes: dict[str, Folder] = {}
@@ -112,19 +113,23 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     tested: list[Folder] | None = None
     validated: list[Folder] = []
     if not parts:
-        home, origin = place, "no folders for parts"
+        home = place
+        origin = "no folders for parts"
         classes = _classes(home, lists, left_out, by_names)
     else:
         first, *others = parts
-        classes, tests = classes_of(first), {its_role: parts[its_role] for its_role in others}
-        home, origin = homes[first], f"training: {shown(parts[first].path)}"
+        classes = classes_of(first)
+        tests = {its_role: parts[its_role] for its_role in others}
+        home = homes[first]
+        origin = f"training: {shown(parts[first].path)}"
         used = {"train": home.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
-        if tests and may_lack_test and not any(part.has_pictures for part in tests.values()):
+        if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
         elif tests:
             its_role = _choose(tests, classes, lists, is_first_release)
-            tested, used["test"] = classes_of(its_role), homes[its_role].path
+            tested = classes_of(its_role)
+            used["test"] = homes[its_role].path
             if not data.classes and not data.label_map:
                 _refuse_unknown(tested, classes, parts[first])
             origin += f"; testing: {shown(tests[its_role].path)}"
@@ -141,14 +146,14 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
 
     # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
-        classes = [inner for inner in home.folders if inner.has_pictures or not (inner.has_others or inner.folders)]
-    return Layout(classes, tested, origin, lists, rules, validated)
+        classes = [inner for inner in home.folders if inner.has_images or not (inner.has_others or inner.folders)]
+    return FolderLayout(classes, tested, origin, lists, rules, validated)
 
 
-def as_one_class(layout: Layout) -> Layout:
+def as_one_class(layout: FolderLayout) -> FolderLayout:
     """Merge all folders of a layout that has no test folder into one class."""
     first = layout.classes[0]
-    files = [file for folder in layout.classes for file in folder.pictures()]
+    files = [file for folder in layout.classes for file in folder.all_images()]
     everything = Folder(first.root, os.path.dirname(first.path), ALL, files)
     return replace(layout, classes=[everything], origin=f"{layout.origin}; the folders are patients, and no classes")
 
@@ -174,10 +179,11 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
     Raises:
         UsageError: the list's own error, if neither fallback exists.
     """
-    first, labelled = FirstLists(tree, LeftOut()), set(lists.labels)
+    first = FirstLists(tree, LeftOut())
+    labelled = set(lists.labels)
     for error, place, title in lists.unclear:
         problem = str(error).removeprefix("data.root: ")
-        inside = [file.path in labelled for file in place.pictures()]
+        inside = [file.path in labelled for file in place.all_images()]
         if any(inside) or labelled and not inside:
             guesses.warn(f"a list is not used: {problem}")
             continue
@@ -211,15 +217,16 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
 
 def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
     """The folders of `data.part_folders` by their roles, in the order of `WORDS`. Raises DataError."""
-    folders, parts = {normal(folder.path): folder for folder in tree.walk()}, {}
+    folders = {normal(folder.path): folder for folder in tree.walk()}
+    parts = {}
     for its_role, path in (data.part_folders or {}).items():
         if (part := folders.get(normal(os.path.normpath(path)))) is None:
             raise DataError(f"data.part_folders: {tree} has no folder {path!r}; give its path relative to data.root")
         parts[its_role] = part
-    inside = [file.path for part in parts.values() for file in part.pictures()]
+    inside = [file.path for part in parts.values() for file in part.all_images()]
     if len(known := set(inside)) < len(inside):
         raise DataError("data.part_folders: one folder holds another; give each part a folder of its own")
-    left_out.add(OUTSIDE, *(file.path for file in tree.pictures() if parts and file.path not in known))
+    left_out.add(OUTSIDE, *(file.path for file in tree.all_images() if parts and file.path not in known))
     return {its_role: parts[its_role] for its_role in WORDS if its_role in parts}
 
 
@@ -272,7 +279,7 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
             parts[its_role] = folders[0]
 
     if is_external:
-        parts = {its_role: part for its_role, part in parts.items() if part.has_pictures} or parts
+        parts = {its_role: part for its_role, part in parts.items() if part.has_images} or parts
     train = parts.pop(next(iter(parts)) if is_external else "train", None)
     if train is None:
         raise DataError(
@@ -294,13 +301,13 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
     """Return the role of the test part: the first one whose images are sorted into classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
-        sorted_roles = [its_role for its_role, part in tests.items() if part.has_pictures]
+        sorted_roles = [its_role for its_role, part in tests.items() if part.has_images]
     if not sorted_roles:
         part = next(iter(tests.values()))
-        if not part.has_pictures:
+        if not part.has_images:
             raise DataError(f"data.root: {part} has no images; fill it or remove it")
         raise DataError(
-            f"data.root: the {len(part.pictures()):,} images in {part} are not in class folders; sort them into the "
+            f"data.root: the {len(part.all_images()):,} images in {part} are not in class folders; sort them into the "
             f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away to hold out a tenth "
             "of each class instead"
         )
@@ -317,7 +324,7 @@ def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder])
 
 
 def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
-    paths = [file.path for file in part.pictures()]
+    paths = [file.path for file in part.all_images()]
     left_out.add(f"image of a part that is not used ({shown(part.path)})", *paths)
     if not paths:
         left_out.add(EMPTY, part.path)
@@ -351,7 +358,7 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
     """
     if listed := lists.classes(folder):
         known = {file.path for each in listed for file in each.files}
-        left_out.add(UNLISTED, *(file.path for file in folder.pictures() if file.path not in known))
+        left_out.add(UNLISTED, *(file.path for file in folder.all_images() if file.path not in known))
         return listed
 
     _refuse_broken(folder)
@@ -359,7 +366,7 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
         return [Folder(folder.root, folder.path, ALL, folder.files)]
 
     _leave_out_loose(folder, left_out)
-    for empty in (inner for inner in folder.folders if not inner.has_pictures):
+    for empty in (inner for inner in folder.folders if not inner.has_images):
         if broken := [link for each in empty.walk() for link in each.broken]:
             raise DataError(
                 f"{empty} has no images, only {len(broken):,} broken links ({shown(broken[0])}); restore their "

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
 from degan.data.folder.check import Facts
 from degan.data.folder.label_lists import ALL, MISSING, PIECE
-from degan.data.folder.layout import OTHERS, Layout
-from degan.data.folder.parts import Parts
+from degan.data.folder.layout import OTHERS, FolderLayout
+from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import File, Folder
 from degan.data.history import Rules
 from degan.data.names import few, shown
@@ -33,7 +33,7 @@ _TABLES = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "suffix 
 _OF_LABELS = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
 
-def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]:
+def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
     """The warnings about the classes, and about what is left out."""
     yield from parts.warnings
     classes = parts.names
@@ -54,7 +54,7 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
             count, example = left_out[reason]
             yield f"{count:,} {problem} ({example})"
 
-    names = (os.path.basename(picture.file.path) for picture in parts.pictures)
+    names = (os.path.basename(record.file.path) for record in parts.records)
     if layout.rules == Rules.WITHOUT_LISTS:
         yield "this run began before degan read label lists, so its folders stay the classes"
     elif all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
@@ -64,20 +64,20 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
     if other := next((name for name in classes if alike[name.casefold()] != name), None):
         yield f"the classes {other} and {alike[other.casefold()]} differ only in case; merge them if they are one class"
 
-    trained, tested = ({picture.label for picture in parts.of(is_test)} for is_test in (False, True))
+    trained, tested = ({record.label for record in parts.of(is_test)} for is_test in (False, True))
     if tested and (untested := [name for label, name in enumerate(classes) if label in trained - tested]):
         yield f"no test images of {few(untested)}"
     if untrained := [name for label, name in enumerate(classes) if label in tested - trained]:
         yield f"only test images of {few(untrained)}"
 
-    are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.pictures) / 10
+    are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.records) / 10
     tables = [left_out[reason][1] for reason in _TABLES if reason in left_out]
     table = next((path for path in tables if are_no_classes or _OF_LABELS.search(os.path.basename(path))), None)
     if table and not any(layout.lists.used.values()):
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
 
-def of_patients(layout: Layout, parts: Parts, data: Data) -> Iterator[str]:
+def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
     """Warn of sub-folders that may be patients, and that span the training and test parts."""
     if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
@@ -94,7 +94,8 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
     """The warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
     if again := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
-        first, second = shown(paths[again[0].place]), shown(again[0].path)
+        first = shown(paths[again[0].place])
+        second = shown(again[0].path)
         yield f"{len(again):,} images are there under two names by links, as {first} and {second}"
 
     if moving := [file for file, facts in files.items() if facts.is_animation]:

@@ -35,7 +35,7 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     if data.masks is None:
         masks = _guessed(tree, data, rules, guesses)
     else:
-        found = {one: [file for file in tree.pictures() if patterns.matches(one, file.path)] for one in data.masks}
+        found = {one: [file for file in tree.all_images() if patterns.matches(one, file.path)] for one in data.masks}
         masks = [file for files in found.values() for file in files]
         if idle := [pattern for pattern, files in found.items() if not files]:
             guesses.warn(
@@ -51,7 +51,7 @@ def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[F
     found = {file.path: file for file in released_rules.masks(tree, declared, is_flat)}
     if not found:
         return []
-    described = patterns.describe(list(found), [file.path for file in tree.pictures() if file.path not in found])
+    described = patterns.describe(list(found), [file.path for file in tree.all_images() if file.path not in found])
 
     kept = []
     for pattern, paths in described.items() if rules == Rules.CURRENT else ():

@@ -13,7 +13,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE
 from degan.data.folder import dicom, nifti
 from degan.data.folder.check import Facts
-from degan.data.folder.parts import OTHER_CLASS, Labelled, Picture
+from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
 from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
 from degan.data.folder.tree import DICOM, PILLOW, File
 from degan.data.names import shown
@@ -32,8 +32,8 @@ OTHER_PLANE = "image of another plane than data.plane"
 
 
 def select(
-    labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
-) -> Labelled:
+    labelled: LabelledFiles, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+) -> LabelledFiles:
     """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
 
     Args:
@@ -42,7 +42,7 @@ def select(
     Raises:
         DataError: no image is in `data.plane`.
     """
-    images = _images(labelled.pictures, facts)
+    images = _images(labelled.records, facts)
     extras = _extras(images, data)
     if reading.is_first:
         return labelled._replace(warnings=[*labelled.warnings, *_of_first_rules(extras, data)])
@@ -50,9 +50,9 @@ def select(
     reasons = _reasons(images, extras, data)
     if images and len(reasons) == len(images):
         raise DataError(f"data.plane: none of the images is {data.plane}; set the plane that they have, or remove it")
-    pictures = _without(labelled.pictures, reasons, left_out)
+    records = _without(labelled.records, reasons, left_out)
 
-    emptied = {one.label for one in labelled.pictures} - {one.label for one in pictures}
+    emptied = {one.label for one in labelled.records} - {one.label for one in records}
     kept = [label for label in range(len(labelled.names)) if data.classes or label not in emptied]
     numbers = {label: number for number, label in enumerate(kept)}
     valid = _without(
@@ -61,15 +61,15 @@ def select(
     samples = {file: known for file, known in images.items() if known and file not in reasons}
     return labelled._replace(
         names=tuple(labelled.names[label] for label in kept),
-        pictures=[one._replace(label=numbers[one.label]) for one in pictures],
+        records=[one._replace(label=numbers[one.label]) for one in records],
         valid=[one._replace(label=numbers[one.label]) for one in valid],
         warnings=[*labelled.warnings, *_of_types(samples, extras, facts, data), *_of_planes(samples, data)],
     )
 
 
 def select_valid(
-    labelled: Labelled, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
-) -> Labelled:
+    labelled: LabelledFiles, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+) -> LabelledFiles:
     """Like `select`, for the validation part. Call it afterwards, so that it cannot affect the other parts.
 
     Args:
@@ -77,7 +77,7 @@ def select_valid(
     """
     if reading.is_first:
         return labelled
-    images = _images([*labelled.pictures, *labelled.valid], facts)
+    images = _images([*labelled.records, *labelled.valid], facts)
     return labelled._replace(valid=_without(labelled.valid, _reasons(images, _extras(images, data), data), left_out))
 
 
@@ -139,9 +139,9 @@ def decode(
     return [pixels_of(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
 
 
-def _images(pictures: Sequence[Picture], facts: Mapping[File, Facts]) -> dict[File, Facts | None]:
+def _images(records: Sequence[ImageRecord], facts: Mapping[File, Facts]) -> dict[File, Facts | None]:
     """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
-    known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in pictures}
+    known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in records}
     return {file: each for file, each in known.items() if each is None or each.frames}
 
 
@@ -150,11 +150,11 @@ def _reasons(images: Mapping[File, Facts | None], extras: Mapping[File, str], da
     return dict.fromkeys(elsewhere, OTHER_PLANE) | {file: REASONS[its_type] for file, its_type in extras.items()}
 
 
-def _without(pictures: Sequence[Picture], reasons: Mapping[File, str], left_out: LeftOut) -> list[Picture]:
-    for one in pictures:
+def _without(records: Sequence[ImageRecord], reasons: Mapping[File, str], left_out: LeftOut) -> list[ImageRecord]:
+    for one in records:
         if one.file in reasons:
             left_out.add(reasons[one.file], one.file.path)
-    return [one for one in pictures if one.file not in reasons]
+    return [one for one in records if one.file not in reasons]
 
 
 def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:

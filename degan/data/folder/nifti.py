@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.data.extras import library
-from degan.data.folder.geometry import AXIAL, PLANES, View, view_of
+from degan.data.folder.geometry import AXIAL, PLANES, SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
 
@@ -44,7 +44,7 @@ class Volume(NamedTuple):
     slices: np.ndarray
     kind: str
     is_series: bool
-    view: View
+    view: SliceView
     image_type: str
     is_revised: bool
 
@@ -63,7 +63,7 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
     stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
 
     first = _first_slices(stored, image.affine)
-    slices, view = (first, View()) if reading.is_first else _slices(stored, image.affine, reading.plane)
+    slices, view = (first, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
     # Both are views of one array.
     is_revised = view.aspect != 1 or slices.__array_interface__ != first.__array_interface__
     is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
@@ -78,7 +78,8 @@ def images(
     """Yield these slices as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio."""
     volume = read(path, reading)
     for number in numbers:
-        one, scale = volume.slices[number], scales.get(volume.kind)
+        one = volume.slices[number]
+        scale = scales.get(volume.kind)
         yield np.ascontiguousarray(scale.apply(one) if scale else one), volume.view.aspect
 
 
@@ -86,7 +87,7 @@ def _nibabel() -> Any:
     return library("nibabel", "NIfTI files")
 
 
-def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, View]:
+def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, SliceView]:
     """Reorient the stored values to (slices, height, width), and return them with their plane and aspect ratio."""
     # (axis of the array, axis of the patient), in millimetres. NIfTI's x and y are opposite to DICOM's.
     steps = affine[:3, :3].T * (-1, -1, 1)
@@ -107,7 +108,7 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
 
     slices = view.apply(values.transpose(across, rows, columns), rows_axis=1)
     is_reversed = view.plane and directions[across, PLANES.index(view.plane)] < 0
-    return slices[::-1] if is_reversed else slices, View(view.plane, aspect=view.aspect)
+    return slices[::-1] if is_reversed else slices, SliceView(view.plane, aspect=view.aspect)
 
 
 def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:

@@ -17,7 +17,7 @@ from degan.data import overlap
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_among, class_map
 from degan.data.folder.check import Facts
-from degan.data.folder.layout import Layout
+from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import Patients
 from degan.data.folder.tree import File
 from degan.data.history import History, Matches, Rules, hashed, match
@@ -34,7 +34,7 @@ OTHER_CLASS = "validation image of a class that is not trained on"
 _LEAST_AT_A_SITE = 2
 
 
-class Picture(NamedTuple):
+class ImageRecord(NamedTuple):
     """A sample: its file, its normalised path relative to its class folder, its label, and its frame or slice."""
 
     file: File
@@ -49,12 +49,12 @@ class Picture(NamedTuple):
 
 
 @dataclass
-class Parts:
+class AssignedSamples:
     """The samples of a folder, with their parts.
 
     Attributes:
         names: the class names.
-        pictures: sorted by label and name.
+        records: sorted by label and name.
         is_test: for each sample.
         matches: each sample's entry in the run's history.
         origin: a description of where the parts come from.
@@ -65,7 +65,7 @@ class Parts:
     """
 
     names: tuple[str, ...]
-    pictures: list[Picture]
+    records: list[ImageRecord]
     is_test: list[bool]
     matches: Matches
     origin: str
@@ -74,9 +74,9 @@ class Parts:
     pixels: list[str]
     warnings: list[str] = field(default_factory=list)
 
-    def of(self, is_test: bool) -> list[Picture]:
+    def of(self, is_test: bool) -> list[ImageRecord]:
         """Return the samples of one part."""
-        return [picture for picture, its in zip(self.pictures, self.is_test, strict=True) if its == is_test]
+        return [record for record, its in zip(self.records, self.is_test, strict=True) if its == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
         """Return a group number for each image of one part, shared within a patient or file, and by duplicates."""
@@ -87,18 +87,18 @@ class Parts:
     @property
     def of_patients(self) -> list[bytes]:
         """Each image's group name: its patient, or else its file."""
-        samples = zip(self.patients, self.pictures, strict=True)
-        return [b"\0" + normal(patient) if patient else picture.file.key for patient, picture in samples]
+        samples = zip(self.patients, self.records, strict=True)
+        return [b"\0" + normal(patient) if patient else record.file.key for patient, record in samples]
 
     def joined(self, groups: Sequence[bytes]) -> list[bytes]:
         """Merge the groups that contain duplicates of the same image."""
         return overlap.joined(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
 
-    def without(self, is_left_out: Sequence[bool]) -> Parts:
+    def without(self, is_left_out: Sequence[bool]) -> AssignedSamples:
         """Return a copy without the marked samples."""
         return replace(
             self,
-            pictures=overlap.others(self.pictures, is_left_out),
+            records=overlap.others(self.records, is_left_out),
             is_test=overlap.others(self.is_test, is_left_out),
             matches=self.matches._replace(entries=overlap.others(self.matches.entries, is_left_out)),
             patients=overlap.others(self.patients, is_left_out),
@@ -107,45 +107,47 @@ class Parts:
         )
 
 
-class Labelled(NamedTuple):
+class LabelledFiles(NamedTuple):
     """The files of a folder that belong to a class.
 
     Attributes:
-        pictures: one per file, sorted by label and name.
+        records: one per file, sorted by label and name.
         is_test: by the path of each file; None where the data names no test part.
-        valid: the files of the data's own validation part, which are not among `pictures`.
+        valid: the files of the data's own validation part, which are not among `records`.
     """
 
     names: tuple[str, ...]
-    pictures: list[Picture]
+    records: list[ImageRecord]
     is_test: dict[str, bool] | None
     warnings: list[str]
-    valid: Sequence[Picture] = ()
+    valid: Sequence[ImageRecord] = ()
 
 
-def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
+def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     """Map the folders, or a list's labels, to the classes. Raises DataError if no image maps to a class."""
     folders = [*((one, False) for one in layout.classes), *((one, True) for one in layout.tested or ())]
     if data.is_external:
         folders += [(one, False) for one in layout.validated]
     counts: Counter[str] = Counter()
     for folder, _ in folders:
-        counts[shown(folder.name)] += len(folder.pictures())
+        counts[shown(folder.name)] += len(folder.all_images())
     classes = class_map(data, counts, by_value=layout.rules == Rules.CURRENT)
 
-    pictures: list[Picture] = []
+    records: list[ImageRecord] = []
     is_test: dict[str, bool] = {}
     for folder, is_tested in folders:
-        name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
+        name = shown(folder.name)
+        files = folder.all_images()
+        prefix = normal(f"{folder.path}/")
         if name in classes.reasons:
             left_out.add(classes.reasons[name], *(file.path for file in files))
             continue
-        pictures += [Picture(file, file.key.removeprefix(prefix), classes.numbers[name]) for file in files]
+        records += [ImageRecord(file, file.key.removeprefix(prefix), classes.numbers[name]) for file in files]
         is_test |= {file.path: is_tested for file in files}
-    pictures.sort(key=lambda picture: (picture.label, picture.file.key))
+    records.sort(key=lambda record: (record.label, record.file.key))
 
     if data.is_external:
-        return Labelled(classes.classes, pictures, dict.fromkeys(is_test, False), classes.warnings)
+        return LabelledFiles(classes.classes, records, dict.fromkeys(is_test, False), classes.warnings)
 
     valid = _validated(layout, classes.classes, data, left_out)
     has_test = layout.tested is not None
@@ -157,23 +159,25 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
             elif path in column or not has_test:
                 left_out.add(NO_PART, *([] if path in column else [path]))
                 del is_test[path]
-        valid += [one for one in pictures if one.file.path in column and one.file.path not in is_test]
-        pictures = [picture for picture in pictures if picture.file.path in is_test]
+        valid += [one for one in records if one.file.path in column and one.file.path not in is_test]
+        records = [record for record in records if record.file.path in is_test]
         has_test = any(is_test.values())
-    return Labelled(classes.classes, pictures, is_test if has_test else None, classes.warnings, valid)
+    return LabelledFiles(classes.classes, records, is_test if has_test else None, classes.warnings, valid)
 
 
-def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[Picture]:
+def _validated(layout: FolderLayout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[ImageRecord]:
     """Return the files of the validation folder. They add no class, so they cannot change the networks."""
     valid = []
     for folder in layout.validated:
-        name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
+        name = shown(folder.name)
+        files = folder.all_images()
+        prefix = normal(f"{folder.path}/")
         number = class_among(names, name, data)
         if number is None:
             left_out.add(OTHER_CLASS, *(file.path for file in files))
         else:
-            valid += [Picture(file, file.key.removeprefix(prefix), number) for file in files]
-    return sorted(valid, key=lambda picture: (picture.label, picture.file.key))
+            valid += [ImageRecord(file, file.key.removeprefix(prefix), number) for file in files]
+    return sorted(valid, key=lambda record: (record.label, record.file.key))
 
 
 @dataclass(frozen=True)
@@ -186,15 +190,15 @@ class Divider:
         inherited: the digests of the samples that the initial weights were trained on.
     """
 
-    labelled: Labelled
-    layout: Layout
+    labelled: LabelledFiles
+    layout: FolderLayout
     patients: Patients
     data: Data
     earlier: History | None
     is_resumed: bool
     inherited: frozenset[str]
 
-    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
+    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> AssignedSamples:
         """Split the samples into the training and test parts.
 
         Args:
@@ -204,15 +208,15 @@ class Divider:
         Raises:
             DataError: `data.group_by` leaves no test images.
         """
-        parts = self._undivided(self.labelled.pictures, facts, left_out)
+        parts = self._undivided(self.labelled.records, facts, left_out)
         parts.warnings += self.labelled.warnings
         if self.earlier is not None:
-            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.pictures], parts.contents)
+            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.records], parts.contents)
 
         if (is_test := self.labelled.is_test) is None:
             self._hold_out(parts)
         else:
-            given = [is_test[picture.file.path] for picture in parts.pictures]
+            given = [is_test[record.file.path] for record in parts.records]
             parts.is_test, warnings = overlap.after_warm_start(
                 given, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
             )
@@ -223,7 +227,7 @@ class Divider:
         parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
 
         parts.warnings += self._seen(parts, parts.is_test, parts, "test")
-        named = self.patients.named([picture.file for picture in parts.pictures], facts)
+        named = self.patients.named([record.file for record in parts.records], facts)
         parts.warnings += overlap.of_patients(parts.patients, parts.is_test) or overlap.of_patients(
             named, parts.is_test
         )
@@ -233,57 +237,61 @@ class Divider:
         return parts
 
     def validation_part(
-        self, files: Sequence[Picture], facts: Mapping[File, Facts], parts: Parts, left_out: LeftOut
-    ) -> Parts:
+        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], parts: AssignedSamples, left_out: LeftOut
+    ) -> AssignedSamples:
         """Return the frames of the data's own validation part, none of which is marked as a test sample."""
         valid = self._undivided(files, facts, left_out)
         valid = _without_copies(
-            valid, [True] * len(valid.pictures), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
+            valid, [True] * len(valid.records), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
         )
-        valid.warnings += self._seen(valid, [True] * len(valid.pictures), parts, "validation")
+        valid.warnings += self._seen(valid, [True] * len(valid.records), parts, "validation")
         for name, is_test in (("training", False), ("test", True)):
             others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
             if shared := sum(patient in others for patient in valid.patients):
                 valid.warnings.append(
-                    f"{shared:,} of {len(valid.pictures):,} validation images are from patients who also have {name} "
+                    f"{shared:,} of {len(valid.records):,} validation images are from patients who also have {name} "
                     "images; keep each patient in one part"
                 )
         return valid
 
-    def _inherited_pixels(self, parts: Parts) -> set[str]:
+    def _inherited_pixels(self, parts: AssignedSamples) -> set[str]:
         inherited = self._inherited(parts)
         return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in inherited}
 
-    def _inherited(self, parts: Parts) -> frozenset[str]:
+    def _inherited(self, parts: AssignedSamples) -> frozenset[str]:
         """Return `inherited`, plus the digests of the samples whose pixels match an inherited one."""
         samples = zip(parts.contents, parts.pixels, strict=True)
         return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
 
-    def _seen(self, samples: Parts, is_measured: Sequence[bool], parts: Parts, name: str) -> list[str]:
+    def _seen(
+        self, samples: AssignedSamples, is_measured: Sequence[bool], parts: AssignedSamples, name: str
+    ) -> list[str]:
         """Warn of evaluated samples that this run, or its initial weights, train on."""
         measured = list(itertools.compress(samples.pixels, is_measured))
         trained = overlap.trained(parts.pixels, parts.is_test)
         return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
 
-    def _undivided(self, files: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
-        pictures = _frames(files, facts, left_out)
-        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in pictures]
-        of_files = [facts[one.file].pixels if one.file in facts else "" for one in pictures]
-        return Parts(
+    def _undivided(
+        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut
+    ) -> AssignedSamples:
+        records = _frames(files, facts, left_out)
+        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in records]
+        of_files = [facts[one.file].pixels if one.file in facts else "" for one in records]
+        return AssignedSamples(
             names=self.labelled.names,
-            pictures=pictures,
-            is_test=[False] * len(pictures),
-            matches=Matches([None] * len(pictures)),
+            records=records,
+            is_test=[False] * len(records),
+            matches=Matches([None] * len(records)),
             origin=self.layout.origin,
-            patients=self.patients.of([picture.file for picture in pictures], facts),
+            patients=self.patients.of([record.file for record in records], facts),
             contents=contents,
             pixels=[
                 f"{digest}.{one.frame}" if digest else content
-                for one, digest, content in zip(pictures, of_files, contents, strict=True)
+                for one, digest, content in zip(records, of_files, contents, strict=True)
             ],
         )
 
-    def _hold_out(self, parts: Parts) -> None:
+    def _hold_out(self, parts: AssignedSamples) -> None:
         """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
         if self.data.is_private:
             parts.is_test = independently(parts.of_patients)
@@ -291,11 +299,11 @@ class Divider:
             return
 
         is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
-        labels = [picture.label for picture in parts.pictures]
+        labels = [record.label for record in parts.records]
         fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)
-        files = [picture.file.key for picture in parts.pictures]
+        files = [record.file.key for record in parts.records]
         units = [("patient", parts.of_patients)] if any(parts.patients) else []
-        units += [("file", files), ("slice", [picture.key for picture in parts.pictures])]
+        units += [("file", files), ("slice", [record.key for record in parts.records])]
         if self.layout.rules == Rules.CURRENT and len(set(parts.pixels)) < len(parts.pixels):
             units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
 
@@ -322,36 +330,39 @@ class Divider:
             parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
-def content_of(picture: Picture, facts: Mapping[File, Facts]) -> str:
+def content_of(record: ImageRecord, facts: Mapping[File, Facts]) -> str:
     """A digest of a sample's content."""
-    return facts[picture.file].digest + (f".{picture.frame}" if picture.frame else "")
+    return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 
-def _frames(pictures: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> list[Picture]:
+def _frames(records: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut) -> list[ImageRecord]:
     """Expand each file into one sample per frame or slice."""
     frames = []
-    for picture in pictures:
-        known = facts.get(picture.file)
+    for record in records:
+        known = facts.get(record.file)
         if known is None or (known.frames == 1 and not known.blank):
-            frames.append(picture)
+            frames.append(record)
             continue
         left_out.add(
-            BLANK if known.frames else NO_IMAGE, *[picture.file.path] * (len(known.blank) if known.frames else 1)
+            BLANK if known.frames else NO_IMAGE, *[record.file.path] * (len(known.blank) if known.frames else 1)
         )
-        frames += [picture._replace(frame=number) for number in range(known.frames) if number not in known.blank]
+        frames += [record._replace(frame=number) for number in range(known.frames) if number not in known.blank]
     return frames
 
 
-def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut) -> Parts:
+def _without_copies(
+    parts: AssignedSamples, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut
+) -> AssignedSamples:
     are_copies = overlap.copies(parts.pixels, is_measured, used)
-    paths = [picture.file.path for picture, is_copy in zip(parts.pictures, are_copies, strict=True) if is_copy]
+    paths = [record.file.path for record, is_copy in zip(parts.records, are_copies, strict=True) if is_copy]
     parts.warnings += overlap.leave_out(paths, left_out)
     return parts.without(are_copies)
 
 
-def _top_up(parts: Parts, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
+def _top_up(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
     """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
-    frames, copies = Counter(files), Counter(parts.pixels)
+    frames = Counter(files)
+    copies = Counter(parts.pixels)
     wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):
         if sum(parts.is_test) >= wanted:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from degan.data.folder import dicom, nifti, released_rules, tables
 from degan.data.folder.check import Facts
-from degan.data.folder.label_lists import Column, named_use
-from degan.data.folder.layout import Layout, as_one_class
+from degan.data.folder.label_lists import ListColumn, named_use
+from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import File
 from degan.data.guesses import LEAST_PATIENTS, Guesses, line, name_repeating
 from degan.data.history import Rules
@@ -24,8 +24,8 @@ _HASHES_OF_NO_ID = {dicom.identifier(spell(word)) for word in _NO_ID for spell i
 
 
 def with_folders(
-    layout: Layout, data: Data, look_at: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
-) -> Layout:
+    layout: FolderLayout, data: Data, scan: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
+) -> FolderLayout:
     """Merge the layout into one class if its folders are patients; otherwise return it unchanged.
 
     Raises:
@@ -33,7 +33,7 @@ def with_folders(
     """
     if layout.tested is not None or data.label_column is not None or layout.lists.labels:
         return layout
-    if not released_rules.are_patients(layout.classes, look_at):
+    if not released_rules.are_patients(layout.classes, scan):
         return layout
 
     # A declared class is not a patient, nor is a folder with several patients, such as grade_1 with patient 1.
@@ -41,7 +41,7 @@ def with_folders(
         if {*data.class_names, *map(str, data.label_map)}.intersection(layout.names):
             return layout
         for folder in layout.classes:
-            if len({facts.identifiers[0] for facts in look_at(folder.pictures()).values() if facts.identifiers}) > 1:
+            if len({facts.identifiers[0] for facts in scan(folder.all_images()).values() if facts.identifiers}) > 1:
                 return layout
         if layout.lists.unclear:
             raise layout.lists.unclear[0].error
@@ -63,11 +63,20 @@ class Patients:
     """
 
     def __init__(
-        self, labels: Mapping[File, int], layout: Layout, facts: Mapping[File, Facts], data: Data, guesses: Guesses
+        self,
+        labels: Mapping[File, int],
+        layout: FolderLayout,
+        facts: Mapping[File, Facts],
+        data: Data,
+        guesses: Guesses,
     ) -> None:
-        self._layout, self._group_by, self._guesses = layout, data.group_by, guesses
-        self._files, self._facts = list(labels), facts
-        name, keywords = tables.plain(data.group_by or "patient"), list(map(tables.plain, dicom.IDENTIFIERS))
+        self._layout = layout
+        self._group_by = data.group_by
+        self._guesses = guesses
+        self._files = list(labels)
+        self._facts = facts
+        name = tables.plain(data.group_by or "patient")
+        keywords = list(map(tables.plain, dicom.IDENTIFIERS))
         self._field = keywords.index(name) if name in keywords else 0 if name in released_rules.PATIENTS else None
         self._listed = dict(layout.lists.patients)
         self._empty = {""}
@@ -138,9 +147,10 @@ class Patients:
                 f"patient; with {line('group_by', 'PatientID')} they are all one"
             )
 
-    def _take(self, column: Column) -> bool:
+    def _take(self, column: ListColumn) -> bool:
         """Use a column titled like a patient ID unless the data contradicts that, and return whether it is used."""
-        values, title = set(column.values.values()), f"the column {shown(column.title)} of {shown(column.path)}"
+        values = set(column.values.values())
+        title = f"the column {shown(column.title)} of {shown(column.path)}"
         if_it_is = f"if it names the patients, write {line('group_by', column.title)}"
         in_files = {self._in_file(file, self._facts) for file in self._files if file.path in column.values}
         has_own = bool(in_files) and "" not in in_files

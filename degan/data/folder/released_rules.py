@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from degan.data.folder import dicom, nifti
 from degan.data.folder.check import Facts
-from degan.data.folder.tables import Table, plain
+from degan.data.folder.tables import LabelTable, plain
 from degan.data.folder.tree import DICOM, File, Folder, names_a_file, stem_of
 from degan.data.names import shown
 
@@ -99,7 +99,8 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
         labels: the declared labels; a folder with such a name is a class.
         is_flat: returns whether an image has only a few distinct values, or None if it is unreadable.
     """
-    files, folders = folder.files, list(folder.folders)
+    files = folder.files
+    folders = list(folder.folders)
     if any(map(_is_named_mask, files)):
         names = {name for file in files if not _is_named_mask(file) for name in _names(file)}
         named = {file for file in files if _is_named_mask(file) and _core(file) in names}
@@ -108,10 +109,10 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
     if candidates := [inner for inner in folders if _OF_MASKS.fullmatch(inner.name) and inner.name not in labels]:
         beside = [inner for inner in folders if _OF_IMAGES.fullmatch(inner.name) and inner not in candidates]
-        names = {name for file in replace(folder, files=files, folders=beside).pictures() for name in _names(file)}
+        names = {name for file in replace(folder, files=files, folders=beside).all_images() for name in _names(file)}
         for inner in candidates:
-            if 2 * sum(_core(file) in names for file in inner.pictures()) > len(inner.pictures()):
-                yield from inner.pictures()
+            if 2 * sum(_core(file) in names for file in inner.all_images()) > len(inner.all_images()):
+                yield from inner.all_images()
                 folders.remove(inner)
 
     def are_masks(hinted: list[File], images: list[File]) -> bool:
@@ -125,10 +126,10 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
     if candidates := [inner for inner in folders if HINT.search(inner.name.casefold()) and inner.name not in labels]:
         beside = [inner for inner in folders if not HINT.search(inner.name.casefold())]
-        images = replace(folder, files=files, folders=beside).pictures()
+        images = replace(folder, files=files, folders=beside).all_images()
         for inner in candidates:
-            if are_masks(inner.pictures(), images):
-                yield from inner.pictures()
+            if are_masks(inner.all_images(), images):
+                yield from inner.all_images()
                 folders.remove(inner)
 
     for inner in folders:
@@ -188,7 +189,7 @@ TITLES = {*FILES, *LABELS, *DIAGNOSES, *PATIENTS, *SPLITS}
 YES, NO = ("1", "true", "yes"), ("0", "false", "no")
 
 
-def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
+def file_columns(table: LabelTable, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
     """The columns that may name the images, or their folders; the first is taken.
 
     Args:
@@ -209,7 +210,7 @@ def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[i
     return sorted(found, key=lambda column: (has_suffix(column), matches(column)), reverse=True)
 
 
-def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -> list[int]:
+def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bool) -> list[int]:
     """Return the columns that may hold the labels. More than one means that the list is ambiguous.
 
     Args:
@@ -227,7 +228,7 @@ def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -
     return columns[:1] if columns and is_same and plain(table.titles[columns[0]]) in LABELS else columns
 
 
-def part_column(table: Table, labels: int | None) -> int | None:
+def part_column(table: LabelTable, labels: int | None) -> int | None:
     """The column of the split: by its title, or else by its values. `labels` is the column that the user has named."""
 
     def roles(column: int) -> set[str | None]:
@@ -256,7 +257,7 @@ def part_column(table: Table, labels: int | None) -> int | None:
 
 def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     """Whether a list's classes merely repeat the sub-folders, by name or number. The folder names are then kept."""
-    folders = {frozenset(inner.pictures()): inner.name for inner in folder.filled if len(classes) > 1}
+    folders = {frozenset(inner.all_images()): inner.name for inner in folder.filled if len(classes) > 1}
     names = [folders.get(frozenset(each.files)) for each in classes]
     return len(folders) == len(classes) and all(
         name is not None and (each.name == name or each.name.isdecimal() and not re.search(r"\d", name))
@@ -264,16 +265,16 @@ def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     )
 
 
-def are_patients(folders: Sequence[Folder], look_at: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
+def are_patients(folders: Sequence[Folder], scan: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
     """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
-    if all(nifti.subject(file.path) == one.name for one in folders for file in one.pictures()):
+    if all(nifti.subject(file.path) == one.name for one in folders for file in one.all_images()):
         return True
-    if not all(file.reader == DICOM for one in folders for file in one.pictures()):
+    if not all(file.reader == DICOM for one in folders for file in one.all_images()):
         return False
-    facts = look_at([file for one in folders for file in one.pictures()])
-    for one in filter(lambda one: one.has_pictures, folders):
+    facts = scan([file for one in folders for file in one.all_images()])
+    for one in filter(lambda one: one.has_images, folders):
         words = {dicom.identifier(word) for word in (one.name, *re.split(r"[\s_^]+", one.name))} - {""}
-        images = [file for file in one.pictures() if facts[file].identifiers]
+        images = [file for file in one.all_images() if facts[file].identifiers]
         if any(facts[file].identifiers[0] in words for file in images):
             continue
         name = _words(dicom.family_name(one.root / images[0].path)) if images else set()

@@ -21,7 +21,7 @@ from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
 from degan.data.folder import layout, layout_warnings, medical, patients
 from degan.data.folder.check import Checker, Facts, unreadable
-from degan.data.folder.parts import Divider, Labelled, Parts, Picture, content_of, label
+from degan.data.folder.parts import AssignedSamples, Divider, ImageRecord, LabelledFiles, content_of, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import PILLOW, File, read_tree
 from degan.data.guesses import Guesses
@@ -114,12 +114,14 @@ def _read(
         version: the version of the DICOM and NIfTI rules, unless the history has one.
         ancestor: the reconstructed history of `init_from`, if that run kept none.
     """
-    left_out, guesses, is_first_release = LeftOut(), Guesses(), rules <= Rules.FIRST_LISTS
+    left_out = LeftOut()
+    guesses = Guesses()
+    is_first_release = rules <= Rules.FIRST_LISTS
     tree = read_tree(root, left_out, data.exclude)
     if idle := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
         guesses.warn(f"data.exclude: nothing matches {few(idle)}; correct it, or remove it")
     reading = Reading(before.reading if before else version, data.plane)
-    checker = Checker(root, tree.pictures(), reading)
+    checker = Checker(root, tree.all_images(), reading)
     for each in tree.walk() if was_there else ():
         each.files = list(filter(was_there, each.files))
     found = patients.with_folders(layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses)
@@ -127,42 +129,40 @@ def _read(
     earlier = before or ancestor or history.of_ancestor(data)
     inherited = sorted(ancestor.trained) if ancestor else history.inherited(data, before)
     labelled = _readable(label(found, data, left_out), checker, left_out, guesses)
-    headers = checker.check(
-        [one.file for one in labelled.pictures if earlier or inherited or one.file.reader != PILLOW]
-    )
+    headers = checker.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
     labelled = medical.select(labelled, headers, data, reading, left_out)
-    labels = {picture.file: picture.label for picture in labelled.pictures}
+    labels = {record.file: record.label for record in labelled.records}
     who = patients.Patients(labels, found, headers, data, guesses)
     divider = Divider(labelled, found, who, data, earlier, before is not None, frozenset(inherited))
 
     # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
         tested = divider.divide(headers, LeftOut()).of(is_test=True)
-        headers |= checker.check(list(labels), [picture.file for picture in tested])
+        headers |= checker.check(list(labels), [record.file for record in tested])
     parts = divider.divide(headers, left_out)
-    pictures = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
-    if not pictures["train"]:
+    records = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
+    if not records["train"]:
         raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
     may_lack_test = isinstance(data.split, Own) or data.is_external
-    if not pictures["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
+    if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
-    if not pictures["test"] and not may_lack_test:
+    if not records["test"] and not may_lack_test:
         other = ", or set data.label_column: none if the folders are no classes" * (len(found.classes) > 1)
         raise DataError(
             f"data.root: {shown(root)} leaves no images for testing; give every class at least two images{other}"
         )
 
-    train, test = (list(dict.fromkeys(picture.file for picture in pictures[part])) for part in PARTS)
+    train, test = (list(dict.fromkeys(record.file for record in records[part])) for part in PARTS)
     files = checker.check([*train, *test], test or train)
     revision = medical.revision(files, data, reading)
-    contents = {part: revision + _content(pictures[part], parts.names, files) for part in PARTS}
+    contents = {part: revision + _content(records[part], parts.names, files) for part in PARTS}
     whole = [b"\0part\0" + content for content in contents.values()]
 
     # A resumed run keeps its number of channels and its scaling.
     has_colour = any(facts.kind == COLOUR for facts in files.values())
     scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
     scales |= medical.ct_scale(files, data, reading)
-    common = _Common(
+    common = _FolderProperties(
         root=root,
         classes=parts.names,
         channels=data.channels or (before.channels if before else 3 if has_colour else 1),
@@ -174,15 +174,16 @@ def _read(
     sizes = sorted({facts.size for facts in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
-        source = FolderSource(pictures[part], contents[part], common, image_size=min(sizes[0]))
+        source = FolderSource(records[part], contents[part], common, image_size=min(sizes[0]))
         source.groups = np.array(parts.groups(part == "test", joins_copies=not data.is_private), dtype=np.int64)
         source.patient_keys = [
             key for key, is_test in zip(parts.of_patients, parts.is_test, strict=True) if is_test == (part == "test")
         ]
-        source.file_sizes = [files[one.file].size for one in pictures[part]]
+        source.file_sizes = [files[one.file].size for one in records[part]]
         return source
 
-    valid, valid_warnings = None, []
+    valid = None
+    valid_warnings = []
     try:
         if labelled.valid:
             valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
@@ -190,7 +191,8 @@ def _read(
             labelled = medical.select_valid(labelled, headers | facts, data, reading, left_out)
             facts = {one.file: facts[one.file] for one in labelled.valid}
             of_valid = divider.validation_part(labelled.valid, facts, parts, left_out)
-            valid, valid_warnings = _valid_source(of_valid, facts, common, min(sizes[0])), of_valid.warnings
+            valid = _valid_source(of_valid, facts, common, min(sizes[0]))
+            valid_warnings = of_valid.warnings
     except DataError as error:
         # The weights do not depend on this part, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
@@ -224,22 +226,24 @@ def _read(
     )
 
 
-def _valid_source(valid: Parts, files: dict[File, Facts], common: _Common, image_size: int) -> FolderSource | None:
+def _valid_source(
+    valid: AssignedSamples, files: dict[File, Facts], common: _FolderProperties, image_size: int
+) -> FolderSource | None:
     """Build the validation source. Raises DataError if the training images give no scale for its values."""
     if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
         raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
-    source = FolderSource(valid.pictures, _content(valid.pictures, valid.names, files), common, image_size)
+    source = FolderSource(valid.records, _content(valid.records, valid.names, files), common, image_size)
     source.groups = np.array(valid.groups(is_test=False))
     source.patient_keys = valid.of_patients
-    source.file_sizes = [files[one.file].size for one in valid.pictures]
+    source.file_sizes = [files[one.file].size for one in valid.records]
     return source if len(source) else None
 
 
-def _readable(labelled: Labelled, checker: Checker, left_out: LeftOut, guesses: Guesses) -> Labelled:
+def _readable(labelled: LabelledFiles, checker: Checker, left_out: LeftOut, guesses: Guesses) -> LabelledFiles:
     """Drop unreadable DICOM and NIfTI files if every class has ordinary images, on which earlier releases trained."""
-    medical = [picture.file for picture in labelled.pictures if picture.file.reader != PILLOW]
-    classes = {picture.label for picture in labelled.pictures}
-    if classes != {picture.label for picture in labelled.pictures if picture.file.reader == PILLOW}:
+    medical = [record.file for record in labelled.records if record.file.reader != PILLOW]
+    classes = {record.label for record in labelled.records}
+    if classes != {record.label for record in labelled.records if record.file.reader == PILLOW}:
         return labelled
     try:
         checker.check(medical)
@@ -247,19 +251,19 @@ def _readable(labelled: Labelled, checker: Checker, left_out: LeftOut, guesses: 
         failed = {file for file in medical if not checker.knows(file)}
         left_out.add(UNREADABLE, *(file.path for file in medical if file in failed))
         guesses.warn(f"{len(failed):,} DICOM or NIfTI files are left out: {error}")
-        return labelled._replace(pictures=[picture for picture in labelled.pictures if picture.file not in failed])
+        return labelled._replace(records=[record for record in labelled.records if record.file not in failed])
     return labelled
 
 
-def _history(parts: Parts, common: _Common, rules: Rules, inherited: list[str]) -> History:
+def _history(parts: AssignedSamples, common: _FolderProperties, rules: Rules, inherited: list[str]) -> History:
     return History(
         digests=(common.digest,),
         classes=parts.names,
         channels=common.channels,
         scales=common.scales,
         entries=[
-            Entry(history.hashed(picture.key), content, picture.label, is_test)
-            for picture, content, is_test in zip(parts.pictures, parts.contents, parts.is_test, strict=True)
+            Entry(history.hashed(record.key), content, record.label, is_test)
+            for record, content, is_test in zip(parts.records, parts.contents, parts.is_test, strict=True)
         ],
         is_first_release=rules <= Rules.FIRST_LISTS,
         version=rules,
@@ -270,7 +274,7 @@ def _history(parts: Parts, common: _Common, rules: Rules, inherited: list[str]) 
 
 
 @dataclass(frozen=True)
-class _Common:
+class _FolderProperties:
     """What both parts of a folder have in common."""
 
     root: Path
@@ -284,18 +288,21 @@ class _Common:
 class FolderSource(Source):
     """One part of a folder. An image is decoded on first use, and cached as uint8 if all images fit in memory."""
 
-    def __init__(self, pictures: Sequence[Picture], content: bytes, common: _Common, image_size: int) -> None:
-        labels = [picture.label for picture in pictures]
+    def __init__(
+        self, records: Sequence[ImageRecord], content: bytes, common: _FolderProperties, image_size: int
+    ) -> None:
+        labels = [record.label for record in records]
         super().__init__(labels, common.classes, (common.channels, image_size, image_size))
         self.data_digest = common.digest
-        self.pictures = pictures
-        self._content, self._common = content, common
+        self.records = records
+        self._content = content
+        self._common = common
 
         # An empty array's pages take no memory until an image is written to them.
-        shape = len(pictures), *self.sample_shape
+        shape = len(records), *self.sample_shape
         free = memory.free_bytes()
         self._pixels = memory.shared_bytes(shape) if free is None or math.prod(shape) <= free / 2 else None
-        self._is_decoded = memory.shared_bytes([len(pictures)]).view(bool)
+        self._is_decoded = memory.shared_bytes([len(records)]).view(bool)
 
     def take(self, indices: Indices) -> torch.Tensor:
         return scaled(self.compact(indices))
@@ -317,23 +324,27 @@ class FolderSource(Source):
         return [repr(sorted(self._common.scales.items())).encode(), self._content]
 
     def resized(self, image_size: int) -> Source:
-        source = FolderSource(self.pictures, self._content, self._common, image_size)
+        source = FolderSource(self.records, self._content, self._common, image_size)
         source.groups = self.groups
         return source
 
     def _of_same_file(self, index: int) -> list[int]:
         """Return the indices of the samples from the same file, which are consecutive."""
-        file, first, last = self.pictures[index].file, index, index
-        while first > 0 and self.pictures[first - 1].file == file:
+        file = self.records[index].file
+        first = index
+        last = index
+        while first > 0 and self.records[first - 1].file == file:
             first -= 1
-        while last + 1 < len(self) and self.pictures[last + 1].file == file:
+        while last + 1 < len(self) and self.records[last + 1].file == file:
             last += 1
         return list(range(first, last + 1))
 
     def _decode(self, indices: list[int]) -> list[np.ndarray]:
         """Decode samples of one file, each as uint8 (*sample_shape). Raises DataError if the file is unreadable."""
-        file, frames = self.pictures[indices[0]].file, [self.pictures[index].frame for index in indices]
-        path, scales = self._common.root / file.path, self._common.scales
+        file = self.records[indices[0]].file
+        frames = [self.records[index].frame for index in indices]
+        path = self._common.root / file.path
+        scales = self._common.scales
         try:
             return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
         except Exception as error:  # The decoders raise many types.
@@ -354,11 +365,11 @@ def decode_file(
     return medical.decode(path, reader, frames, sample_shape, scales, reading)
 
 
-def _content(pictures: Sequence[Picture], classes: Sequence[str], files: dict[File, Facts]) -> bytes:
+def _content(records: Sequence[ImageRecord], classes: Sequence[str], files: dict[File, Facts]) -> bytes:
     """Return the input of the digest: each image's class, name, size and sampled bytes."""
     return b"".join(
         b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_of(one, files).encode())
-        for one in pictures
+        for one in records
     )
 
 

@@ -27,7 +27,7 @@ _MOST_ABOVE = 30
 
 
 @dataclass(frozen=True)
-class Table:
+class LabelTable:
     """A parsed label list.
 
     Attributes:
@@ -63,7 +63,7 @@ def plain(title: str) -> str:
     return re.sub(r"[\W_]", "", title.casefold())
 
 
-def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> Table | None:
+def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> LabelTable | None:
     """The table in a .csv, .tsv, .jsonl or .xlsx file; None where it has no rows.
 
     Args:
@@ -73,7 +73,8 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     Raises:
         UsageError: the file cannot be read, or is damaged.
     """
-    known, undecoded = set(map(plain, wanted)), None
+    known = set(map(plain, wanted))
+    undecoded = None
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
     if path.suffix.lower() == ".xlsx":
@@ -82,7 +83,8 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
         try:
             text = text_files.read(path, where)
         except UsageError as error:
-            text, undecoded = _in_code_page(path, error), error
+            text = _in_code_page(path, error)
+            undecoded = error
         rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _of_text(text, where, known)
     rows = [cells for row in rows if any(cells := [_cell(value, labels) for value in row])]
     if not rows:
@@ -91,7 +93,7 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     top = _header(rows, known)
     titles = ["file", "label"] if top is None else rows[top]
     below = [row for row in rows[0 if top is None else top + 1 :] if row != titles]
-    return Table(where, titles, [(row + [""] * len(titles))[: len(titles)] for row in below], undecoded)
+    return LabelTable(where, titles, [(row + [""] * len(titles))[: len(titles)] for row in below], undecoded)
 
 
 def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:

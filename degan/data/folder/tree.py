@@ -95,15 +95,15 @@ class Folder:
         return bool(self.others)
 
     @property
-    def has_pictures(self) -> bool:
+    def has_images(self) -> bool:
         return any(folder.files for folder in self.walk())
 
     @property
     def filled(self) -> list[Folder]:
         """The sub-folders that contain images."""
-        return [folder for folder in self.folders if folder.has_pictures]
+        return [folder for folder in self.folders if folder.has_images]
 
-    def pictures(self) -> list[File]:
+    def all_images(self) -> list[File]:
         """Return all images in and below this folder."""
         return [file for folder in self.walk() for file in folder.files]
 
@@ -113,7 +113,7 @@ class Folder:
         filled = self.filled
         for folder in filled:
             folder.remove(files)
-        emptied = {folder.path for folder in filled if not folder.has_pictures}
+        emptied = {folder.path for folder in filled if not folder.has_images}
         self.folders = [folder for folder in self.folders if folder.path not in emptied]
 
     def walk(self) -> Iterator[Folder]:
@@ -248,10 +248,10 @@ def _reader(entry: os.DirEntry[str] | Path) -> str | None:
         except OSError as error:
             if not _suffix(entry.name):
                 raise _denied(os.fspath(entry), error, "read") from None
-    return PILLOW if _is_picture(entry) else None
+    return PILLOW if _is_image(entry) else None
 
 
-def _is_picture(entry: os.DirEntry[str] | Path) -> bool:
+def _is_image(entry: os.DirEntry[str] | Path) -> bool:
     if suffix := _suffix(entry.name):
         kind = Image.registered_extensions().get(suffix)
         return kind in _FORMATS and kind in Image.OPEN

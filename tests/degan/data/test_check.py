@@ -28,13 +28,13 @@ def cache(tmp_path, monkeypatch):
 @pytest.fixture
 def opened(monkeypatch):
     """The names of the files that were looked at."""
-    names, look_at = [], check._look_at
+    names, look_at = [], check._scan_file
 
     def noted(path, file, is_needed):
         names.append(path.name)
         return look_at(path, file, is_needed)
 
-    monkeypatch.setattr(check, "_look_at", noted)
+    monkeypatch.setattr(check, "_scan_file", noted)
     return names
 
 
@@ -119,14 +119,14 @@ def test_a_file_that_the_system_refuses_is_one_line(tmp_path, monkeypatch, name)
     root = make(tmp_path / "data", "a/1.png", "a/2.png")
     error = {"gone": FileNotFoundError(2, "No such file or directory"), "denied": PermissionError(13, "Denied")}[name]
 
-    look_at = check._look_at
+    look_at = check._scan_file
 
     def fail(path, *words):
         if path.name == "1.png":
             raise error
         return look_at(path, *words)
 
-    monkeypatch.setattr(check, "_look_at", fail)
+    monkeypatch.setattr(check, "_scan_file", fail)
     assert refusal(root).startswith(f"ROOT/a/1.png cannot be read ({error.strerror})")
 
 

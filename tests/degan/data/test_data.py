@@ -39,7 +39,7 @@ def everything(source):
 
 
 def paths_of(source) -> set[str]:
-    return {picture.file.path for picture in source.pictures}
+    return {picture.file.path for picture in source.records}
 
 
 def check(source, shape):

@@ -300,7 +300,7 @@ def test_the_slices_of_a_volume_stay_in_one_part(root):
     for name in ("anatomical.nii", "example4d.nii.gz", "functional.nii", "resampled_anat_moved.nii"):
         shutil.copy(NIFTI / name, root)
     train, test = (load(folder_of(root), 8, part) for part in ("train", "test"))
-    assert len(test) and not {one.file for one in train.pictures} & {one.file for one in test.pictures}
+    assert len(test) and not {one.file for one in train.records} & {one.file for one in test.records}
     assert len(train) + len(test) >= 25 + 24 + 3 and np.isfinite(everything(train)).all()
 
 

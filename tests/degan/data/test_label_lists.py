@@ -25,7 +25,7 @@ def root(tmp_path):
 
 def labels_in(root, part="train") -> dict[str, str]:
     source = load(folder_of(root), 4, part)
-    return {picture.file.path: source.classes[picture.label] for picture in source.pictures}
+    return {picture.file.path: source.classes[picture.label] for picture in source.records}
 
 
 def stylegan(root, labels=LABELS, **more):

@@ -32,7 +32,7 @@ def pairs(train: str, test: str) -> list[str]:
 
 
 def paths(root, part) -> list[str]:
-    return [picture.file.path for picture in load(folder_of(root), 4, part).pictures]
+    return [picture.file.path for picture in load(folder_of(root), 4, part).records]
 
 
 @pytest.mark.parametrize(

@@ -295,7 +295,7 @@ def test_the_validation_part_has_no_localisers_either(root):
     for part, patients in (("train", range(4)), ("valid", range(4, 6)), ("test", range(6, 8))):
         export(root / part, SLICE, LOCALISER, CAPTURE, patients=patients)
     whole = dataset(folder_of(root))
-    assert [one.file.path for one in whole.valid.pictures] == ["valid/a/4-0", "valid/b/5-0"]
+    assert [one.file.path for one in whole.valid.records] == ["valid/a/4-0", "valid/b/5-0"]
     assert whole.left_out["localiser"][0] == 8
 
 

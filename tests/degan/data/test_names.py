@@ -90,4 +90,4 @@ def test_the_hold_out_of_plain_names_is_that_of_earlier_versions(tmp_path):
     names = [f"a/{number}.png" for number in range(20)]
     make(tmp_path, *names)
     expected = sorted(names, key=lambda name: hashlib.sha256(name.encode()).digest())[:2]
-    assert sorted(p.file.path for p in load(folder_of(tmp_path), 4, "test").pictures) == sorted(expected)
+    assert sorted(p.file.path for p in load(folder_of(tmp_path), 4, "test").records) == sorted(expected)

@@ -89,4 +89,4 @@ def test_no_name_leads_out_of_the_copy(name):
         archive.addfile(tarfile.TarInfo(name))
     packed.seek(0)
     with tarfile.open(fileobj=packed) as archive, pytest.raises(tarfile.TarError, match="outside"):
-        list(ssh._harmless(archive))
+        list(ssh._safe_members(archive))

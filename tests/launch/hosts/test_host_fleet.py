@@ -39,7 +39,7 @@ def followed(tmp_path, *hosts: Host) -> HostFleet:
 
 
 def test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts(tmp_path, monkeypatch):
-    monkeypatch.setattr(fleet, "LOOK_S", 0.0)
+    monkeypatch.setattr(fleet, "POLL_S", 0.0)
     monkeypatch.setattr(agent, "MOST_BYTES", 101)
     watched = followed(tmp_path, host := Near("a", "a"))
     log = tmp_path / "there" / "a" / "run" / "w0" / "log.txt"
@@ -62,7 +62,7 @@ def test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts(tmp_path
 
 
 def test_a_file_that_a_worker_has_made_anew_is_read_from_its_beginning(tmp_path, monkeypatch):
-    monkeypatch.setattr(fleet, "LOOK_S", 0.0)
+    monkeypatch.setattr(fleet, "POLL_S", 0.0)
     watched = followed(tmp_path, host := Near("a", "a"))
     stats = tmp_path / "there" / "a" / "run" / "w0" / "stats.jsonl"
     stats.write_bytes(LINES)
@@ -82,7 +82,7 @@ def test_a_file_that_a_worker_has_made_anew_is_read_from_its_beginning(tmp_path,
 
 def test_lines_of_two_hosts_in_one_file_stay_whole(tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "MOST_BYTES", 101)
-    monkeypatch.setattr(fleet, "LOOK_S", 60.0)
+    monkeypatch.setattr(fleet, "POLL_S", 60.0)
     watched = followed(tmp_path, *(both := (Near("a", "a"), Near("b", "b"))))
     # No host comes to its next lines before the other one has.
     together = threading.Barrier(2, timeout=20)
@@ -131,8 +131,8 @@ def test_nothing_is_written_after_the_end(tmp_path, monkeypatch, is_silent):
             was_cut.set()
 
     asked, was_cut = threading.Event(), threading.Event()
-    monkeypatch.setattr(fleet, "LOOK_S", 0.0)
-    monkeypatch.setattr(fleet, "LAST_LOOK_S", 0.1 if is_silent else 20.0)
+    monkeypatch.setattr(fleet, "POLL_S", 0.0)
+    monkeypatch.setattr(fleet, "LAST_POLL_S", 0.1 if is_silent else 20.0)
     watched = followed(tmp_path, Silent("a", "a"))
     watched.start()
     assert asked.wait(20)

@@ -12,7 +12,7 @@ from launch import processes
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import run as local
 from launch.local.plan import Limits
-from launch.local.supervise import Ending, Supervisor
+from launch.local.supervise import RunOutcome, Supervisor
 
 
 class StandInWorker:
@@ -97,7 +97,7 @@ class Script:
             else:
                 self.fleet.workers[number].code = code
 
-    def run(self) -> Ending:
+    def run(self) -> RunOutcome:
         self.happen(self.at.get(0, {}))
         return self.supervisor.run()
 
@@ -288,24 +288,24 @@ def test_how_a_process_ended():
     ],
 )
 def test_the_way_to_go_on_is_reported_after_a_signal(tmp_path, monkeypatch, code, has_checkpoint, said):
-    order = conclude(tmp_path, monkeypatch, Ending(code), has_checkpoint)
+    order = conclude(tmp_path, monkeypatch, RunOutcome(code), has_checkpoint)
     assert order == ["read", "table of all rows", "report", *said]
 
 
 def test_the_error_is_the_last_word(tmp_path, monkeypatch):
-    order = conclude(tmp_path, monkeypatch, Ending(2, StandInWorker(3)), True)
+    order = conclude(tmp_path, monkeypatch, RunOutcome(2, StandInWorker(3)), True)
     last = "error: worker 3 failed (exit code 2); the end of its log w3/log.txt:\n  the end of 3"
     assert order == ["read", "table of all rows", "report", last]
 
 
 @pytest.mark.parametrize(("step", "goes_on"), [(7, ["to resume: go on like this"]), (60, [])])
 def test_an_end_alone_is_the_last_word_and_gives_the_way_to_go_on(tmp_path, monkeypatch, step, goes_on):
-    order = conclude(tmp_path, monkeypatch, Ending(3, alone=(StandInWorker(1),)), True, step)
+    order = conclude(tmp_path, monkeypatch, RunOutcome(3, alone=(StandInWorker(1),)), True, step)
     last = "error: worker 1 ended without its peers (exit code 3): the end of 1"
     assert order == ["read", "table of all rows", "report", *goes_on, last]
 
 
-def conclude(tmp_path, monkeypatch, ending: Ending, has_checkpoint: bool, step: int = 0) -> list[str]:
+def conclude(tmp_path, monkeypatch, ending: RunOutcome, has_checkpoint: bool, step: int = 0) -> list[str]:
     """All events of the end, in order."""
     order: list[str] = []
     if has_checkpoint:
