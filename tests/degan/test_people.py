@@ -67,5 +67,5 @@ def test_a_file_of_something_else_ends_the_command_with_one_line(tmp_path):
     (tmp_path / "ratings.csv").write_text("userId,rating\n1,4.0\n", encoding="utf-8")
     words = ("launch", "local", "movielens-gossip-small", "--out", tmp_path / "run", "--set", f"data.root={tmp_path}")
     text = call(*words, code=2)
-    assert f"{tmp_path}/ratings.csv is not MovieLens' file: line 1 names the columns, and" in text
+    assert f"{tmp_path}/ratings.csv is not a MovieLens ratings file: line 1 " in text
     assert text.count("\n") == 1 and not (tmp_path / "run").exists()

@@ -114,7 +114,7 @@ def test_no_patient_moves_another_one_between_training_and_test(tmp_path):
     paths, trained = [f"{'dark' if number % 2 else 'light'}/{number}.png" for number in range(40)], []
     for count in range(20, 41, 4):
         settings = config.build(experiment([make(tmp_path / str(count), *paths[:count])])).at_site(0)
-        trained.append({one.file.path for one in dataset(settings.data).read("train").pictures})
+        trained.append({one.file.path for one in dataset(settings.data).read("train").records})
     assert all(len(before - after) == 0 for before, after in zip(trained, trained[1:], strict=False))
     assert trained[-1] & set(paths[:20]) == trained[0] and 30 < len(trained[-1]) < 40
 

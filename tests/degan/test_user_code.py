@@ -343,12 +343,12 @@ def test_values_from_zero_to_one_are_told():
 @pytest.mark.parametrize(
     ("item", "line"),
     [
-        ((Image.new("L", (5, 4)), 0), "sample 3 is 1 x 4 x 5, and the first one is 1 x 4 x 4"),
-        ((torch.zeros(2, 4, 4), 0), "sample 3 is 2 x 4 x 4, and the first one is 1 x 4 x 4"),
+        ((Image.new("L", (5, 4)), 0), "sample 3 is 1 x 4 x 5, but the first one is 1 x 4 x 4"),
+        ((torch.zeros(2, 4, 4), 0), "sample 3 is 2 x 4 x 4, but the first one is 1 x 4 x 4"),
         ((torch.full(SHAPE, np.nan), 0), "sample 3 has values that are not finite"),
         (("a cat", 0), "sample 3 cannot be used: a str is not a tensor, array or image"),
-        ((torch.zeros(SHAPE), 2), "has the label 2, and its classes are 0 to 1"),
-        ((torch.zeros(SHAPE), -1), "has the label -1, and its classes are 0 to 1"),
+        ((torch.zeros(SHAPE), 2), "has the label 2, but its classes are 0 to 1"),
+        ((torch.zeros(SHAPE), -1), "has the label -1, but its classes are 0 to 1"),
         ((torch.zeros(SHAPE), 0.5), "sample 3 has the label 0.5; expected a class's number"),
         ((torch.zeros(SHAPE), "cat"), "sample 3 cannot be used: "),
         ((torch.zeros(2, *SHAPE), 0), "sample 3 cannot be used: it is 2 x 1 x 4 x 4"),
@@ -367,7 +367,7 @@ def test_a_sample_that_changes_its_shape_later_is_one_line():
     user_code.give({"dataset": (given, Pictures())})
     source = own_source("train")
     given.wrong = {"at": 3, "item": (torch.zeros(1, 9, 9), 0)}
-    with pytest.raises(UsageError, match="sample 3 is 1 x 9 x 9, and the first one is 1 x 4 x 4"):
+    with pytest.raises(UsageError, match="sample 3 is 1 x 9 x 9, but the first one is 1 x 4 x 4"):
         source.take([3])
 
 

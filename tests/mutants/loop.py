@@ -100,8 +100,8 @@ MUTANTS = (
     Mutant(
         "a run in which a worker died ends well",
         "launch/local/supervise.py",
-        "Ending(1 if self._lost else 0)",
-        "Ending(0)",
+        "RunOutcome(1 if self._lost else 0)",
+        "RunOutcome(0)",
         SUPERVISE + "test_a_death_is_reported_when_it_happens_and_again_at_the_end",
     ),
     Mutant(

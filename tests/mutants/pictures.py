@@ -78,8 +78,8 @@ MUTANTS = (
     Mutant(
         "own pictures are not turned upright",
         "degan/data/custom/sample.py",
-        "return Sample(kind_of(given.mode), upright(given))",
-        "return Sample(kind_of(given.mode), given)",
+        "return ParsedSample(kind_of(given.mode), upright(given))",
+        "return ParsedSample(kind_of(given.mode), given)",
         f"{TESTS}/test_own_samples.py::test_a_photograph_is_turned_as_in_a_folder",
     ),
     Mutant(

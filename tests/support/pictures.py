@@ -54,7 +54,7 @@ def found_in(root: Path, **settings) -> Found:
 def labels_of(data: Data, part: str) -> dict[str, str]:
     """The class of each file of a part, by its path."""
     source = load(data, 4, part)
-    return {picture.file.path: source.classes[picture.label] for picture in source.pictures}
+    return {picture.file.path: source.classes[picture.label] for picture in source.records}
 
 
 def taken(root: Path, part: str = "train", size: int = 4, **settings) -> np.ndarray:

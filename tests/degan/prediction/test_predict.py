@@ -55,7 +55,7 @@ def dataset(root: Path, write) -> Path:
 def test_images_of_any_size_and_mode_have_the_probabilities_of_training(run, photos, predicted):
     source, expected = as_in_training(run)
     found = predicted(run, photos / "test")
-    names = [one.file.path.removeprefix("test/") for one in source.pictures]
+    names = [one.file.path.removeprefix("test/") for one in source.records]
     assert (found.code, found.head, list(found.rows)) == (0, ["file", "prediction", *CLASSES], names)
     np.testing.assert_allclose(list(found.probabilities.values()), expected, atol=1e-6)
     assert [row[0] for row in found.rows.values()] == [CLASSES[label] for label in expected.argmax(axis=1)]
@@ -66,7 +66,7 @@ def test_images_of_any_size_and_mode_have_the_probabilities_of_training(run, pho
 def test_one_file_alone_is_scaled_and_turned_as_in_training(write, predicted, tmp_path):
     run = trained(tmp_path / "run", root := dataset(tmp_path / "data", write))
     source, expected = as_in_training(run)
-    for one, row in zip(source.pictures, expected, strict=True):
+    for one, row in zip(source.records, expected, strict=True):
         name = Path(one.file.path).name + f"#{one.frame}" * (write is not write_tiff)
         found = predicted(run, root / one.file.path)
         np.testing.assert_allclose(found.probabilities[name], row, atol=1e-6)

@@ -129,7 +129,7 @@ def arrays_of(file: Path) -> dict[str, np.ndarray]:
 
 def by_degan(folder: Path) -> dict[str, str]:
     parts = [load(Data("folder", str(folder)), SIDE, part) for part in ("train", "test")]
-    return {image.file.path: part.classes[image.label] for part in parts for image in part.pictures}
+    return {image.file.path: part.classes[image.label] for part in parts for image in part.records}
 
 
 # --- labels -------------------------------------------------------------------------------------------
