@@ -1,4 +1,4 @@
-"""The options of the launcher's commands. The name of a value is that of a parameter of the command's function."""
+"""The options of the launcher's commands. Each `dest` is a parameter of the command's function."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def _training(parser: ArgumentParser, dry: str) -> None:
     parser.add_argument("--log-json", action="store_true", help="print each line as a JSON object")
 
 
-class Unchosen(str):
-    """The default of an option, which the command may replace; a value that the user has typed is a plain `str`."""
+class DefaultValue(str):
+    """An option's default, which the command may replace. A value that the user typed is a plain `str`."""
 
 
 def new(parser: ArgumentParser) -> None:
@@ -52,7 +52,7 @@ def new(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--data",
         metavar="NAME",
-        default=Unchosen("digits"),
+        default=DefaultValue("digits"),
         help="the dataset, as in data.name; default: digits, or folder with --root and --classify or --epsilon",
     )
     parser.add_argument("--root", metavar="DIR", help="the folder with the data, as in data.root")
@@ -67,7 +67,7 @@ def new(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--mode",
         metavar="NAME",
-        default=Unchosen("partial_exchange"),
+        default=DefaultValue("partial_exchange"),
         help="training mode; default: partial_exchange, or mixture with very few images per class",
     )
     parser.add_argument(
@@ -367,5 +367,5 @@ def site_data(parser: ArgumentParser) -> None:
 
 
 def _override(key: str, text: str) -> str:
-    """The `--set` for a text, which stays one whatever it looks like."""
+    """Build the `--set` for a string, quoted so that it is never parsed as another type."""
     return f"{key}={json.dumps(text, ensure_ascii=False)}"

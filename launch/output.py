@@ -1,4 +1,4 @@
-"""The log of a launcher's command, below `--quiet` and `--log-json`; `degan.utils.logs` has the kinds of lines."""
+"""The log of a launcher command, with `--quiet` and `--log-json`. `degan.utils.logs` defines the kinds of lines."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ class Output(Log):
             screen.setFormatter(JsonLines())
         screen.setLevel(LEVELS["event" if is_quiet else "stage"])
         super().__init__(screen)
-        self.is_quiet, self.is_json = is_quiet, is_json
+        self.is_quiet = is_quiet
+        self.is_json = is_json
 
     def progress(self, text: str) -> None:
-        """Show the progress of a worker. The worker's own log.txt has such lines, so this one does not."""
+        """Show a worker's progress on the screen only, since the worker's own log.txt already has it."""
         if not self.is_quiet:
             self._screen.handle(self._record("progress", text, {}))

@@ -1,4 +1,4 @@
-"""The random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
+"""Finds the random generators that a custom dataset holds, such as a `np.random.default_rng()` in a transform."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ def reachable(root: object) -> list[Any]:
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """
-    found, seen, near, far = [], set[int](), [root], deque[object]()
+    found = []
+    seen = set[int]()
+    near = [root]
+    far = deque[object]()
     while near or far:
-        # Globals come last: a notebook's depend on the cells that have run.
+        # Visit globals last, because a notebook's globals depend on which cells have run.
         one = near.pop() if near else far.popleft()
         if id(one) in seen:
             continue
@@ -45,6 +48,6 @@ def reachable(root: object) -> list[Any]:
                 far.append(vars(one))
         else:
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
-            # The stack yields them from first to last; the collector lists a sequence backwards.
+            # Push so that they pop in order; the garbage collector lists a sequence backwards.
             near += referents if issubclass(type(one), list | tuple) else referents[::-1]
     return found

@@ -28,7 +28,7 @@ from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_o
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
-# Files that may lie beside the archive.
+# Files that may accompany the archive.
 _NOTES = re.compile(
     r"\..*|.*\.(txt|md|csv|json|ya?ml|pdf|py|ipynb)|license|readme|thumbs\.db|desktop\.ini|__macosx", re.IGNORECASE
 )
@@ -36,7 +36,7 @@ _MOST_CLASSES = 100_000
 
 
 def find(root: Path) -> Path | None:
-    """The .npz file that `root` is, or the only one in a folder without images; else None.
+    """Return `root` if it is an .npz file, or the only .npz file in a folder without images; else None.
 
     Raises:
         DataError: the folder has several.
@@ -55,7 +55,8 @@ def find(root: Path) -> Path | None:
         return None
     if len(archives) > 1:
         raise DataError(
-            f"data.root: {shown(root)} has several .npz files ({few(sorted(archives))}); name one, or {BY_CODE}"
+            f"data.root: {shown(root)} has several .npz files ({few(sorted(archives))}); set data.root to one of "
+            f"them, or {BY_CODE}"
         )
     return root / archives[0] if archives else None
 
@@ -70,8 +71,8 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
         is_from_one = [count > 0 for count in counts.values()] == [False, *[True] * len(declared)]
         if is_from_one and not data.label_map and not any(map(str.isdecimal, declared)):
             raise DataError(
-                f"{where} has the labels 1 to {len(declared)}, and those of data.classes start at 0; map them with "
-                f"data.label_map: {{1: {declared[0]}, ...}}"
+                f"{where} has the labels 1 to {len(declared)}, but the indices of data.classes start at 0; map them "
+                f"with data.label_map: {{1: {declared[0]}, ...}}"
             )
     classes = class_map(data, counts, are_indices, by_value=rules == Rules.CURRENT)
     for label, reason in classes.reasons.items():
@@ -80,7 +81,7 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
 
 
 def _groups(contents: list[str], patients: list[str], joins_copies: bool = True) -> list[bytes]:
-    """A name for each image that those of one patient, and copies, share."""
+    """Return each image's group name, which a patient's images and duplicates share."""
     groups = [b"\0" + normal(who) if who else one.encode() for who, one in zip(patients, contents, strict=True)]
     if not joins_copies:
         return groups
@@ -90,7 +91,7 @@ def _groups(contents: list[str], patients: list[str], joins_copies: bool = True)
 def _held_out(
     numbers: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
 ) -> tuple[list[bool], str]:
-    """Whether each image is held out for testing, and how. Raises DataError: `data.group_by` leaves none."""
+    """Return whether each image is held out, and a description. Raises DataError if `data.group_by` allows none."""
     if data.is_private:
         names = _groups(contents, patients, joins_copies=False)
         return independently(names), "about a tenth of the patients, or images, is held out for testing"
@@ -104,10 +105,12 @@ def _held_out(
 
 
 def dataset(data: Data, file: Path) -> DataSet:
-    """The data set in a file. Raises DataError: it cannot be read, or holds something else."""
-    where, left_out, guesses = f"data.root: {shown(file)}", LeftOut(), Guesses()
+    """Build the dataset of an .npz file. Raises DataError if it is unreadable or invalid."""
+    where = f"data.root: {shown(file)}"
+    left_out = LeftOut()
+    guesses = Guesses()
     if data.extra_images:
-        raise DataError(f"data.extra_images: {shown(file)} has no headers that name types of images; remove it")
+        raise DataError(f"data.extra_images: {shown(file)} has no headers that state image types; remove this setting")
     given = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
     for key in (key for key, value in given.items() if value and value != NONE):
         raise DataError(f"data.{key}: {shown(file)} has no label list and no folders; set it to null")
@@ -115,7 +118,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     labels = labels if any(labels) else ["all"] * len(labels)
 
     before = history.of_run(data)
-    ancestor, inherited = None if before else history.of_ancestor(data), set(history.inherited(data, before))
+    ancestor = None if before else history.of_ancestor(data)
+    inherited = set(history.inherited(data, before))
     rules = Rules.CURRENT if before is None else before.rules
     classes = _classes(labels, data, where, left_out, rules)
     kept = [number for number, label in enumerate(labels) if label in classes.numbers]
@@ -123,7 +127,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     if data.group_by is None and not any(patients):
         name_repeating({name: [values[one] for one in kept] for name, values in columns.items()}, numbers, guesses)
 
-    # An archive has no names, so the content is the name of an image.
+    # Images in an archive have no names, so their digests identify them.
     contents = [history.hashed(images[number].tobytes()) for number in kept]
     matches = history.match(before or ancestor, contents, contents)
     is_test, origin, warnings = [is_test[number] for number in kept], "those of the file", list(classes.warnings)
@@ -152,7 +156,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; add some")
 
-    kind, ranges = FLOATS if images.dtype.kind == "f" else INTEGERS, Ranges()
+    kind = FLOATS if images.dtype.kind == "f" else INTEGERS
+    ranges = Ranges()
     if images.dtype != np.uint8:
         ranges.widen(kind, float(images.min()), float(images.max()))
     scales = ranges.scales(data.window, isinstance(data.split, Own)) | (
@@ -182,7 +187,8 @@ def dataset(data: Data, file: Path) -> DataSet:
         source = ArchiveSource(converted(slices, channels), of_slices, classes.classes)
         firsts: dict[bytes, int] = {}
         groups = np.array([firsts.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
-        source.data_digest, source.groups = digests[0], np.repeat(groups, volumes.shape[1])
+        source.data_digest = digests[0]
+        source.groups = np.repeat(groups, volumes.shape[1])
         source.patient_keys = [names[number] for number in np.repeat(chosen, volumes.shape[1]).tolist()]
         return source
 
@@ -247,7 +253,7 @@ class ArchiveSource(ImageSource):
 
 
 def converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
-    """uint8 (n, H, W, C) as (n, channels, H, W), or as squares of a size."""
+    """Convert uint8 (n, H, W, C) to (n, channels, H, W), cropped and resized to `size` if it is given."""
     if not len(images):
         return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)
     if size is None and images.shape[-1] == channels:

@@ -1,7 +1,7 @@
-"""The arrays of an .npz file: its images, and what the other arrays say of each.
+"""The arrays of an .npz file: its images, and the arrays that describe them.
 
-A key is a word for images or labels, or any other name, and perhaps a word for a part: `train_images`, `y_test`,
-`val_patient_id`. An array with one value for each image is a column, as of a label list.
+A key is a word for images or labels, or any other name, optionally combined with a word for a part: `train_images`,
+`y_test`, `val_patient_id`. An array with one value per image is a column, as in a label list.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from degan.settings.schema.data import NONE, Data
 _KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dict.fromkeys(
     ("labels", "label", "y", "targets"), "labels"
 )
-# The columns that name the patients without a setting.
+# The columns that are used as patient IDs without a setting.
 _PATIENTS = ("patientid", "patient")
 
 # By role, then "images", "labels", or the name of a column.
 _Parts = dict[str, dict[str, np.ndarray]]
 
 
-class Samples(NamedTuple):
+class ArchiveSamples(NamedTuple):
     """Images or volumes, (n, slices, H, W, C), with the label and the patient of each as text; "" for none."""
 
     images: np.ndarray
@@ -50,19 +50,19 @@ class Arrays(NamedTuple):
 
     Attributes:
         samples: the training part and the test part.
-        is_test: of each of them.
+        is_test: for each of these samples.
         valid: a validation part beside the test part; None without one.
-        columns: the unused ones, by name.
+        columns: the unused columns, by name.
     """
 
-    samples: Samples
+    samples: ArchiveSamples
     is_test: list[bool]
-    valid: Samples | None
+    valid: ArchiveSamples | None
     columns: dict[str, list[str]]
 
 
 def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses) -> Arrays:
-    """Read a file. Raises DataError: it cannot be read, or holds something else."""
+    """Read a file. Raises DataError if it is unreadable or invalid."""
     try:
         with open(file, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
             keys = _wanted(list(archive), left_out, data, guesses)
@@ -97,10 +97,11 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             "data.masks or data.exclude"
         )
 
-    def samples_of(part: dict[str, np.ndarray]) -> Samples:
-        images, named = as_volumes(part["images"], where), dict(zip(map(str, range(len(names))), names, strict=True))
+    def samples_of(part: dict[str, np.ndarray]) -> ArchiveSamples:
+        images = as_volumes(part["images"], where)
+        named = dict(zip(map(str, range(len(names))), names, strict=True))
         labels = [named.get(one, one) for one in _labels(part.get("labels"), len(images), where, data)]
-        return Samples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
+        return ArchiveSamples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
 
     apart = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
     each = list(map(samples_of, parts.values()))
@@ -110,7 +111,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
     valid = None
     if apart is not None:
-        # No weight depends on this part, so one that does not fit stops no run.
+        # The weights do not depend on this part, so a mismatch is not an error.
         with contextlib.suppress(DataError):
             found = samples_of(apart)
             valid = found if (found.images.shape[1:], found.images.dtype) in kinds else None
@@ -118,7 +119,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             "validation image that is unlike the others", *[file.name] * (0 if valid else len(apart["images"]))
         )
     return Arrays(
-        Samples(
+        ArchiveSamples(
             np.concatenate([one.images for one in each]),
             [label for one in each for label in one.labels],
             [patient for one in each for patient in one.patients],
@@ -134,7 +135,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
 
 def kind_of_key(key: str) -> str | None:
-    """Whether a key is that of "images" or of "labels"; None for any other."""
+    """Return whether a key holds "images" or "labels"; None for any other key."""
     words = _words(key)
     kinds = [_KINDS[one] for one in words if one in _KINDS]
     return kinds[0] if len(kinds) == 1 and len(words) == 1 + sum(bool(role(word)) for word in words) else None
@@ -158,9 +159,10 @@ def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) ->
 
 
 def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
-    """The arrays by part; the names of the classes; and the name of each other key without its word for a part."""
+    """Return the arrays by part, the class names, and each other key's name without its word for a part."""
     parts: _Parts = {}
-    names, others = [], {}
+    names = []
+    others = {}
     for key in keys:
         words = _words(key)
         roles = list(filter(None, map(role, words)))
@@ -173,16 +175,17 @@ def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, lis
             others[key] = "_".join(word for word in words if not role(word)), roles[0] if roles else "train"
 
     for key, (name, its_role) in others.items():
-        # An array of objects cannot be read, and is not needed.
+        # An object array cannot be read, and is not needed.
         with contextlib.suppress(ValueError, KeyError):
-            array, images = archive[key], parts[its_role]["images"]
+            array = archive[key]
+            images = parts[its_role]["images"]
             if array.shape in (images.shape[:1], (*images.shape[:1], 1)) and name not in _KINDS:
                 parts[its_role][name] = array
     return parts, names, {key: name for key, (name, _) in others.items()}
 
 
 def _column(key: str, name: str | None, columns: list[str], where: str) -> str | None:
-    """The column that `data.<key>` names; None where it names none. Raises DataError: there is no such array."""
+    """Return the column that `data.<key>` names, or None if it is unset. Raises DataError if there is no such array."""
     if name is None or name == NONE:
         return None
     if (found := next((column for column in columns if plain(column) == plain(name)), None)) is None:
@@ -204,13 +207,15 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
         len(sides(one["labels"])) > 1 and sides(one["labels"]) == sides(one["images"]) for one in labelled
     ):
         left_out.add(MASK, *[file.name] * sum(len(part.pop("labels")) for part in labelled))
-        guesses.note("the labels have the size of the images, so they are masks, and no classes", "label_column", NONE)
+        guesses.note(
+            "the labels have the size of the images, so they are treated as masks, not classes", "label_column", NONE
+        )
 
 
 def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
-    """The parts that a column gives. Raises DataError: it marks nothing for training, or the keys name parts too."""
+    """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name parts."""
     if len(parts) > 1:
-        raise DataError(f"{where} has its parts in the keys already; set data.part_column: null")
+        raise DataError(f"{where} already names its parts in its keys; set data.part_column: null")
     (whole,) = parts.values()
     roles = np.array([role(text) or "" for text in _texts(whole[column].ravel())])
     if "train" not in roles:
@@ -221,12 +226,12 @@ def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftO
 
 
 def _texts(array: np.ndarray) -> list[str]:
-    """The values of a flat array as shown; bytes are UTF-8."""
+    """Convert a flat array to printable strings; bytes are decoded as UTF-8."""
     return [shown(os.fsdecode(value) if isinstance(value, bytes) else str(value)) for value in array.tolist()]
 
 
 def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
-    """An array of images or volumes as (n, slices, H, W, C). Raises DataError: it is none."""
+    """Reshape an array of images or volumes to (n, slices, H, W, C). Raises DataError if it is neither."""
     if array.ndim not in (3, 4) or not array.size or array.dtype.kind not in "uif" or not np.isfinite(array).all():
         shape = " x ".join(map(str, array.shape))
         raise DataError(
@@ -240,11 +245,13 @@ def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
 
 
 def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> list[str]:
-    """The label of each image as text; "" without labels. Raises DataError: they are no classes."""
+    """Return each image's label as text; "" without labels. Raises DataError if the labels are not classes."""
     if array is None:
         return [""] * count
     if array.shape[:1] != (count,):
-        raise DataError(f"{where} has {count:,} images, and labels of the shape {array.shape}; correct it")
+        raise DataError(
+            f"{where} has {count:,} images, but labels of the shape {array.shape}; give each image one label"
+        )
     array = array.reshape(count, -1)
     if array.dtype.kind in "US" and array.shape[1] == 1:
         return _texts(array[:, 0])
@@ -253,7 +260,7 @@ def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> lis
             return [str(int(label)) for label in array[:, 0]]
         if np.isin(array, (0, 1)).all() and (array.sum(axis=1) == 1).all():
             return [str(label) for label in array.argmax(axis=1)]
-    # Such as the grades 1.0 and 1.5; without a declaration they may as well be measurements.
+    # For example the grades 1.0 and 1.5. Unless declared as classes, they could be measurements.
     if array.dtype.kind == "f" and array.shape[1] == 1 and (data.classes or data.label_map):
         return [f"{label:g}" for label in array[:, 0].tolist()]
     raise DataError(f"{where} does not give each image one class; set data.label_column: none, or {BY_CODE}")

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-# The largest difference between the clocks of two hosts.
+# The tolerated clock skew between two hosts.
 LEEWAY = datetime.timedelta(days=1)
 LOCAL = ("localhost", "127.0.0.1")
 
@@ -22,7 +22,7 @@ class Authority:
     Args:
         name: a readable name.
         days: how long its certificates are valid.
-        now: the beginning of that time; with a time zone.
+        now: the start of the validity period, with a time zone.
 
     Attributes:
         certificate, key: PEM.
@@ -30,8 +30,10 @@ class Authority:
     """
 
     def __init__(self, name: str, days: int, now: datetime.datetime):
-        self._begin, self.until = now - LEEWAY, now + datetime.timedelta(days=days)
-        self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _named(name)
+        self._begin = now - LEEWAY
+        self.until = now + datetime.timedelta(days=days)
+        self._key = ec.generate_private_key(ec.SECP256R1())
+        self._name = _named(name)
         usage = {"key_cert_sign": True, "crl_sign": True}
         made = (
             self._builder(self._name, self._key)
@@ -43,17 +45,20 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes, days: int, now: datetime.datetime) -> Authority:
-        """The CA of these files (PEM), whose next certificates are valid from `now` on for so many days."""
+        """Load a CA from PEM data. Its next certificates are valid for `days` from `now`."""
         authority = cls.__new__(cls)
-        authority._begin, authority.until = now - LEEWAY, now + datetime.timedelta(days=days)
+        authority._begin = now - LEEWAY
+        authority.until = now + datetime.timedelta(days=days)
         loaded = serialization.load_pem_private_key(key, None)
-        assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module has made it"
-        authority._key, authority._name = loaded, x509.load_pem_x509_certificate(certificate).subject
-        authority.certificate, authority.key = certificate, key
+        assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module creates only EC keys"
+        authority._key = loaded
+        authority._name = x509.load_pem_x509_certificate(certificate).subject
+        authority.certificate = certificate
+        authority.key = key
         return authority
 
     def issue(self, name: str, hosts: Sequence[str]) -> tuple[bytes, bytes]:
-        """A certificate for a client, and for a server on these hosts, and its key; PEM.
+        """Issue a certificate for a client, and for a server on these hosts. Returns it and its key as PEM.
 
         Args:
             hosts: names or addresses; a local host adds all names of this machine. Empty for a client only.
@@ -90,7 +95,7 @@ class Authority:
 
 
 def serves(certificate: bytes, host: str) -> bool:
-    """Whether a server's certificate (PEM) names a host. Raises ValueError: it is damaged, or the name is invalid."""
+    """Whether a server's PEM certificate names a host. Raises ValueError if either is invalid."""
     names = x509.load_pem_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName)
     return _general(host) in names.value
 

@@ -1,8 +1,7 @@
 """`python -m launch secure`: certificates, users, passwords and a run key for an experiment's hosts, in one folder.
 
-Each worker's subfolder holds the secrets of its host. No other host has them, except the run key, which all hosts
-share. An intruder on one host therefore has the rights of that worker, and the run key. The CA's own key stays on the
-machine that made it.
+Each worker's subfolder holds its host's secrets. Only the run key is shared with other hosts, so an intruder on one
+host gets that worker's permissions and the run key. The CA's private key stays on the machine that created it.
 """
 
 from __future__ import annotations
@@ -29,13 +28,13 @@ MAX_DAYS = 3650
 
 
 def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
-    """Write all files and log the host of each.
+    """Write all files, and log which host gets each.
 
     Args:
         file: the experiment.
         out: the folder, which must not have secrets yet.
         days: how long the certificates are valid.
-        hosts: `a,b,c`, in the place of those in the experiment's `peers`; empty for these.
+        hosts: `a,b,c` to replace the hosts in the experiment's `peers`; empty to keep them.
 
     Raises:
         UsageError: there are no hosts, or the folder already has secrets.
@@ -46,7 +45,9 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     places = nodes.nodes_of(experiment, hosts_in(hosts))
     folder = Path(out).absolute()
     if not str(folder).isprintable():
-        raise UsageError(f"--out {folder}: the commands to type have this path, so name one of printable UTF-8")
+        raise UsageError(
+            f"--out {folder}: this path appears in the commands to run, so it must be printable UTF-8; choose another"
+        )
     _check_free(folder, len(places))
     # The settings are checked before anything is written.
     security = {"folder": f"{folder}/w{{worker}}"}
@@ -79,7 +80,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
 
 
 def _leads(places: Sequence[nodes.Node], worker: int) -> bool:
-    """Whether a worker is the first of the workers that share its Redis: its folder has that server's files."""
+    """Whether a worker is the first of those that share its Redis, so that its folder gets the server's files."""
     return places[worker].place not in [node.place for node in places[:worker]]
 
 
@@ -111,5 +112,7 @@ def _instructions(folder: Path, places: Sequence[nodes.Node], until: datetime.da
         )
         lines.append(f"  {server}")
         lines.append(f"  python -m degan.worker {worker} --config {at}/{SETTINGS}")
-    lines.append(f"{folder / CA_KEY} could make more workers: keep it here, or delete it; copy it nowhere")
+    lines.append(
+        f"{folder / CA_KEY} can issue certificates for more workers: keep it here or delete it, and never copy it"
+    )
     return lines

@@ -1,4 +1,4 @@
-"""A host and its agent, over the system's ssh: its configuration, agent and known hosts count as in a terminal."""
+"""A host and its agent, reached with the system's ssh, so the user's configuration, keys and known hosts apply."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ from launch import package, processes
 from launch.hosts import boot
 
 OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=15", "-o", "ConnectTimeout=15")
-# Every shell reads this word alike, also tcsh and fish: it has no quote, no backslash and no "!" in it.
+# Every shell, including tcsh and fish, parses this the same way: it has no quote, backslash or "!".
 RUN_TEXT = "import sys;exec(bytes.fromhex(sys.argv[1]))"
 FRAME = re.compile(rb"degan:([0-9]+)\n")
-# A host may load Python from a slow disk; an answer may have megabytes for a slow line.
+# A host may load Python from a slow disk, and a response may be megabytes over a slow link.
 START_S, ANSWER_S = 90.0, 600.0
-# The time that ssh has to end when its output has ended.
+# How long ssh gets to exit after its output has closed.
 END_S = 5.0
-# The exit code of ssh where there was no connection; else it is that of the command.
+# ssh's exit code for a failed connection; otherwise it returns the command's.
 SSH_FAILED = 255
-SILENT = "it exited without output; does its ~/.bashrc end the shell, or send the output elsewhere?"
+SILENT = "it exited without output; check that its ~/.bashrc does not end the shell or redirect the output"
 FIXES = {
     "Permission denied": "set up login without a password: ssh-copy-id {target}",
-    "Host key verification failed": "log in by hand once, and look at its key: ssh {target}",
-    "timed out": "is it up, does a firewall drop packets, or does a tunnel take smaller ones only (a lower MTU helps)?",
+    "Host key verification failed": "log in by hand once, and verify its key: ssh {target}",
+    "timed out": "check that it is up, that no firewall drops packets, and that no tunnel needs a lower MTU",
 }
 
 
 class LostError(Exception):
-    """The connection has ended; what was started on the host goes on."""
+    """The connection has ended. Processes started on the host keep running."""
 
 
-def _harmless(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """The files and folders of an archive, as this user's own; symbolic links and devices are left out.
+def _safe_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+    """Yield an archive's files and folders, owned by this user. Symbolic links and devices are skipped.
 
     Raises:
-        tarfile.TarError: a name leads out of the archive's folder.
+        tarfile.TarError: a path escapes the archive's folder.
     """
     for member in archive:
         if not (member.isfile() or member.isdir() or member.islnk()):
@@ -58,7 +58,10 @@ def _harmless(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
             if path.is_absolute() or ".." in path.parts:
                 raise tarfile.TarError(f"{str(path)!r} is outside of the folder")
 
-        member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
+        member.uid = os.getuid()
+        member.gid = os.getgid()
+        member.uname = ""
+        member.gname = ""
         member.mode = member.mode & 0o755 | (0o700 if member.isdir() else 0o600)
         yield member
 
@@ -69,15 +72,15 @@ class Host:
 
     Attributes:
         target: as given to ssh: a name, user@name, or ssh://user@name:port.
-        address: by which the other hosts reach this one; an IPv6 address without brackets.
-        python: the interpreter there that has degan.
-        ssh: the command.
-        has_address: whether a person gave the address; else `launch.hosts.reach` may find a better one.
-        port: of its Redis; 0 for any free one.
-        brings_code: whether this machine's degan is used there instead of an installed one.
-        packages: the folder on the host with that degan, once it is there.
+        address: where the other hosts reach this one; an IPv6 address has no brackets.
+        python: the remote interpreter that has degan.
+        ssh: the SSH command.
+        has_address: whether the user gave the address; otherwise `launch.hosts.reach` may find a better one.
+        port: the port of its Redis; 0 for any free one.
+        brings_code: whether this machine's degan is copied there, instead of using an installed one.
+        packages: the remote folder of that copy, once it exists.
         gives_real_images: whether `fetch` copies real images of the host's own data too.
-        kept_images: the files with such images that the newest `fetch` has left on the host.
+        kept_images: the files with such images that the last `fetch` left on the host.
     """
 
     target: str
@@ -92,18 +95,18 @@ class Host:
     kept_images: list[str] = field(default_factory=list)
     _agent: processes.Child | None = None
     _errors: IO[bytes] | None = None
-    _strange: deque[str] = field(default_factory=lambda: deque(maxlen=3))
+    _other_output: deque[str] = field(default_factory=lambda: deque(maxlen=3))
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def ask(self, do: str, **words: Any) -> dict[str, Any]:
-        """A request to the agent, which is started where there is none.
+        """Send a request to the agent, starting it if necessary, and return the response.
 
         Raises:
             LostError: there is no connection.
-            UsageError: the agent could not do this.
+            UsageError: the request failed on the host.
         """
         with self._lock:
-            self._tell(do=do, **words)
+            self._send(do=do, **words)
             return self._answer(ANSWER_S)
 
     def fetch(self, folder: str, target: Path) -> None:
@@ -112,17 +115,17 @@ class Host:
         try:
             with self._lock:
                 # A stopped run may have an older agent, which does not know this option.
-                self._tell(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
+                self._send(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
                 pieces = self._pieces()
                 packed: Any = SimpleNamespace(read=lambda size: next(pieces, b""))
                 try:
                     with tarfile.open(fileobj=packed, mode="r|") as archive:
-                        # Python has its own filter from 3.10.12 and 3.11.4 on, and warns where none is set.
+                        # Python has a built-in filter since 3.10.12 and 3.11.4, and warns if none is set.
                         archive.extraction_filter = getattr(tarfile, "data_filter", None)
-                        archive.extractall(target, _harmless(archive))
+                        archive.extractall(target, _safe_members(archive))
                 except (OSError, tarfile.TarError) as error:
                     problem = UsageError(f"{self.target}: {error}")
-                # An archive ends before its message. Then the agent tells what went wrong there.
+                # Drain the rest of the message after the archive. The agent's response, with any error, follows.
                 deque(pieces, maxlen=0)
                 self.kept_images = list(self._answer(ANSWER_S).get("kept", []))
         except (LostError, UsageError) as error:
@@ -131,7 +134,7 @@ class Host:
             raise UsageError(f"cannot copy {folder} from {problem}")
 
     def cut(self) -> None:
-        """End the connection now, under a request that waits for its answer, too."""
+        """Kill the connection, even while a request is waiting for its response."""
         if (agent := self._agent) is not None:
             processes.kill(agent)
 
@@ -144,16 +147,16 @@ class Host:
 
     @property
     def interpreter(self) -> str:
-        """The words of a shell on the host that begin a command of degan."""
+        """The shell prefix for running a degan command on the host."""
         return (f"env PYTHONPATH={shlex.quote(self.packages)} " if self.packages else "") + self._python
 
     @property
     def _python(self) -> str:
-        # A shell knows its home folder only outside of quotes.
+        # A shell expands ~ only outside quotes.
         home = "~/" if self.python.startswith("~/") else ""
         return home + shlex.quote(self.python.removeprefix(home))
 
-    def _tell(self, **words: Any) -> None:
+    def _send(self, **words: Any) -> None:
         if self._agent is None:
             self._start()
         self._write(json.dumps(words))
@@ -171,7 +174,7 @@ class Host:
         text = Path(boot.__file__).read_bytes().hex()
         command = f"{self._python} -I -S -W ignore -c '{RUN_TEXT}' {text} {shlex.quote(self.packages)}"
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
-        self._strange.clear()
+        self._other_output.clear()
         self._agent = processes.start(
             [*self.ssh, *OPTIONS, self.target, command],
             processes.PIPE,
@@ -180,7 +183,7 @@ class Host:
             environment=os.environ,
             stdin=processes.PIPE,
         )
-        # A ~/.bashrc may become another shell, which forgets the command, and reads one here.
+        # A ~/.bashrc may exec another shell, which drops the command and reads one from stdin instead.
         self._write(command)
         answer = self._answer(START_S)
         if "wants" in answer:
@@ -192,7 +195,8 @@ class Host:
     def _answer(self, timeout_s: float) -> dict[str, Any]:
         """The next message of the agent. Raises LostError, UsageError."""
         assert self._agent is not None
-        agent, is_late = self._agent, threading.Event()
+        agent = self._agent
+        is_late = threading.Event()
 
         def give_up() -> None:
             is_late.set()
@@ -206,8 +210,8 @@ class Host:
             if not is_late.is_set():
                 raise
             words = str(error).removeprefix(f"{self.target}: ")
-            said = "" if words == SILENT else f"; its last words: {words}"
-            fix = "does its ~/.bashrc start another shell, or wait for input?"
+            said = "" if words == SILENT else f"; its last output: {words}"
+            fix = "check that its ~/.bashrc does not start another shell or wait for input"
             raise LostError(f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{said}") from None
         except ValueError:
             self.cut()
@@ -219,7 +223,7 @@ class Host:
         return answer
 
     def _pieces(self) -> Iterator[bytes]:
-        """The parts of the next message; other lines are words of the host. Raises LostError."""
+        """Yield the frames of the next message, and remember other lines as the host's output. Raises LostError."""
         assert self._agent is not None and self._agent.stdout is not None
         while line := self._agent.stdout.readline():
             if frame := FRAME.fullmatch(line):
@@ -227,11 +231,11 @@ class Host:
                     return
                 yield self._agent.stdout.read(int(frame[1]))
             elif line.strip():
-                self._strange.append(line.decode("utf-8", "replace").strip())
+                self._other_output.append(line.decode("utf-8", "replace").strip())
         raise LostError(f"{self.target}: {self._why()}")
 
     def _why(self) -> str:
-        """Close the ended connection; returns its last words."""
+        """Close the ended connection, and return the reason from its last output."""
         assert self._agent is not None and self._errors is not None
         agent, errors, self._agent = self._agent, self._errors, None
         for pipe in filter(None, (agent.stdin, agent.stdout)):
@@ -239,16 +243,16 @@ class Host:
                 pipe.close()
         processes.stop([agent], None, END_S)
         errors.seek(0)
-        lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._strange)
+        lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._other_output)
         errors.close()
-        # A shell may have more to say after the line about our command.
+        # A shell may print more after the line about this command.
         ours = [line for line in lines if self.python.removeprefix("~") in line or "Error: " in line]
         why = (ours or lines or [SILENT])[-1].strip()
         is_of_ssh = agent.returncode == SSH_FAILED
         if not is_of_ssh and any(words in why for words in ("No module named", "not found", "No such file")):
-            why = f"{self.python} has no degan there ({why}); install it, or name another --python"
+            why = f"{self.python} has no degan there ({why}); install it, or choose another --python"
         if "JSONDecodeError" in why:
-            # An agent of before the frames takes the line for a shell for a request.
-            why = f"{self.python} has an older degan there; install {package.version()}, as here"
+            # An agent that predates the framing mistakes the line for the shell for a request.
+            why = f"{self.python} has an older degan there; install {package.version()}, the version on this machine"
         fixes = [fix.format(target=self.target) for words, fix in FIXES.items() if is_of_ssh and words in why]
         return "; ".join([why, *fixes])

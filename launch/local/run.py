@@ -22,7 +22,7 @@ from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
 from launch.local.plan import Plan, check_folder, listed, make
 from launch.local.servers import Servers
-from launch.local.supervise import Ending, Supervisor
+from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
 from launch.status.progress import Board
@@ -31,7 +31,7 @@ from launch.status.progress import Board
 def command(
     servers: str, resume: str | None, is_dry: bool, log: Output, command_line: list[str], **options: Any
 ) -> int:
-    """`local`; the other options are those of `launch.local.plan.make`."""
+    """The `local` command. The other options are those of `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
@@ -41,17 +41,17 @@ def command(
 
 
 def run(plan: Plan, log: Output, command_line: list[str]) -> int:
-    """Start the run, watch the run, and log how it ended; nothing that was started is left running.
+    """Start the run, watch it, and log how it ended. No started process is left running.
 
     Args:
-        command_line: the words that the person typed, for the record.
+        command_line: the command that the user typed, for the record.
 
     Returns:
-        The exit code: 0, the failed worker's, 3 where a worker ended alone, 1 where a worker had died, 128 + n after
-        signal n.
+        The exit code: 0, the failed worker's, 3 if a worker ended without its peers, 1 if a worker died, or 128 + n
+        after signal n.
 
     Raises:
-        UsageError: the run could not be started, or another start holds its folder; the folder is as it was before.
+        UsageError: the run could not start, or another launcher has locked its folder. The folder is unchanged.
     """
     with lock.held(plan.out, log.warn):
         # Another run may have ended there since the plan was made.
@@ -74,16 +74,18 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
                 raise
             board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
-                # The others would wait for ever for a site that their secure sum needs.
-                goes_on = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
-                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, goes_on).run()
+                # With a secure sum, the others would wait forever for the failed site.
+                survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
+                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, survives_errors).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")
             return interrupted.exit_code
         finally:
             fleet.kill()
             servers.stop()
-        conclude(plan.go_on, folder.path, board, log, ending, lambda: pages.report(folder.path, log), plan.code)
+        conclude(
+            plan.resume_command, folder.path, board, log, ending, lambda: pages.report(folder.path, log), plan.code
+        )
     return ending.exit_code
 
 
@@ -151,7 +153,7 @@ def _prepare(plan: Plan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: 
 
 
 def _log_new(output: IO[bytes], said: int, log: Log) -> int:
-    """Log the whole lines from byte `said` on; returns the byte for the next call."""
+    """Log the complete lines from byte `said` on, and return the offset for the next call."""
     data = processes.read_output(output, said)
     whole = data[: data.rfind(b"\n") + 1]
     for text in whole.decode("utf-8", "replace").splitlines():
@@ -160,7 +162,7 @@ def _log_new(output: IO[bytes], said: int, log: Log) -> int:
 
 
 def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) -> None:
-    """Show each recorded warning once, with the workers that have given it."""
+    """Show each recorded warning once, with the workers that issued it."""
     found: dict[str, list[str]] = {}
     for worker in workers:
         for text in events.warnings_of(folder / f"w{worker}"):
@@ -172,25 +174,25 @@ def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) ->
 
 
 def conclude(
-    go_on: str,
+    resume_command: str,
     folder: Path,
     board: Board,
     log: Log,
-    ending: Ending,
+    ending: RunOutcome,
     report: Callable[[], None],
     code: str | None = None,
 ) -> None:
-    """Log the summary, the report, the next command, and last the workers that ended alone, and the error.
+    """Log the summary, the report and the next command, followed by the isolated workers and the error.
 
     Args:
-        go_on: the command that resumes the run.
+        resume_command: the command that resumes the run.
         report: writes and logs the report.
         code: the run's `--code`.
     """
     board.update()
     log.log(table.aligned(board.rows))
     if ended := max(row.ended or 0 for row in board.rows):
-        log.log(f"run.patience has ended the run at step {ended:,}; to train on, start a new run with init_from")
+        log.log(f"run.patience has ended the run at step {ended:,}; to train further, start a new run with init_from")
     if cost := table.cost(board):
         log.log(cost)
     report()
@@ -202,9 +204,9 @@ def conclude(
     rows = [board.rows[worker.number] for worker in ending.alone]
     if ending.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
         if any(folder.glob("w*/checkpoints/*")):
-            log.log(f"to resume: {go_on}")
+            log.log(f"to resume: {resume_command}")
         else:
-            log.log(f"no worker had saved a checkpoint; to start over in the same folder: {go_on}")
+            log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
     elif ending.exit_code == 0:
         settings = board.rows[0].settings
         if settings is not None and (line := next_command.after_finish(folder, settings, code)):

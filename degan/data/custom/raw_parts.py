@@ -1,4 +1,4 @@
-"""The parts of a raw dataset: their items with the labels of the declared classes, and their division."""
+"""The parts of a raw dataset: mapping their labels to the declared classes, and the train/test split."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 
 UNCOMPARED = (
-    "degan cannot compare the items of your dataset, because of their size or type; if it has copies or several items "
-    "of a patient, set data.group_by, or return (train, test)"
+    "degan cannot check your dataset for duplicates, because of its items' size or type; if it has duplicates or "
+    "several items per patient, set data.group_by, or return (train, test)"
 )
 
 
 class RawPart(NamedTuple):
-    """The items of a dataset that have these numbers, and their labels for the split."""
+    """A subset of a dataset, with the labels used to split it between workers."""
 
     dataset: Any
     numbers: np.ndarray
@@ -37,14 +37,14 @@ class RawPart(NamedTuple):
 
 
 def items_of(dataset: Any, numbers: list[int]) -> list[Any]:
-    """The items with these numbers, in one call where the dataset offers that."""
+    """Return the items at these indices, in one call if the dataset has `__getitems__`."""
     if callable(getattr(dataset, "__getitems__", None)):
         return list(dataset.__getitems__(numbers))
     return [dataset[number] for number in numbers]
 
 
 def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
-    """The names of a dataset's classes; none where its `classes` has no order, because the loss need not read it."""
+    """Return a dataset's class names, or () if its `classes` is unusable, since the loss may not need it."""
     with contextlib.suppress(UsageError, TypeError):
         return names_of(dataset, data.label_column)
     return ()
@@ -53,8 +53,10 @@ def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
 def as_declared(
     parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
 ) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
-    """The parts with the labels of the declared classes, these classes, and warnings. Raises UsageError."""
-    found = [labels_of(part, key, "data.classes and label_map need class labels", "leave them out") for part in parts]
+    """Map the parts' labels to the declared classes. Returns the parts, classes and warnings; raises UsageError."""
+    found = [
+        labels_of(part, key, "data.classes and label_map need class labels", "remove these settings") for part in parts
+    ]
     listed = [listed_classes(part.dataset, data) for part in parts]
     by_part = []
     for own, labels in zip(listed, found, strict=True):
@@ -73,17 +75,19 @@ def as_declared(
         table = {label.value: number for label, number in zip(labels, new.tolist(), strict=True) if number >= 0}
         declared.append(RawPart(raw_labels.Relabelled(part.dataset, key, table), part.numbers, new).at(new >= 0))
     if not len(declared[0].numbers):
-        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+        raise DataError(
+            "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
+        )
     return declared, mapped.classes, mapped.warnings
 
 
 def divided(
     parts: list[RawPart], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
 ) -> tuple[list[RawPart], History | None, list[str]]:
-    """The training and the test part as `degan.data.custom.division` has them, their record, and warnings.
+    """Apply `degan.data.custom.division`, and return the training and test parts, their history, and warnings.
 
     Args:
-        digest: of the parts as they are given; a resumed run with the same one takes its recorded parts.
+        digest: the digest of the given parts. A resumed run with the same digest reuses its recorded split.
     """
     before = history.of_run(data)
     if before is None and history.first_release(data) is not None:
@@ -95,7 +99,8 @@ def divided(
     warnings: list[str] = []
     if before is not None and before.digests == (digest,):
         recorded = {entry.name: entry.is_test for entry in before.entries}
-        is_test, record = [recorded.get(name) for name in names], before
+        is_test = [recorded.get(name) for name in names]
+        record = before
     else:
         items = (
             user_code.call("dataset", items_of, part.dataset, [one])[0]
@@ -138,14 +143,14 @@ def divided(
 
 
 def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
-    """The class labels of a part's items. Raises UsageError: one has none, which `why` and `instead` explain."""
+    """Return the class labels of a part's items. A missing one raises UsageError, with `why` and `instead`."""
     labels = []
     for number in part.numbers.tolist():
         label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)
         if label is None:
             raise DataError(
-                f"{why}, and sample {number} of your dataset has none (an integer as its second value, or under the "
-                f"key label or that of data.label_column); add them, or {instead}"
+                f"{why}, but sample {number} of your dataset has none (an integer as its second value, or under the "
+                f"key label or the key in data.label_column); add labels, or {instead}"
             )
         labels.append(Label(label) if isinstance(label, str) else Label(int(label), int(label) + 1))
     return labels

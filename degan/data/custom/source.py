@@ -1,4 +1,4 @@
-"""The dataset of the user's code, and its sources."""
+"""Builds the `DataSet` and its sources from the user's `dataset` function."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
 from degan.data.custom.given import TESTS, check_column, datasets_of, numbers_of_parts, parted
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, Sample, common, in_words, read
+from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, ParsedSample, common, in_words, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
@@ -35,18 +35,18 @@ from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 
-# Images that fill a smaller part of their range are probably masks or labels, or have another range.
+# Images that span less of their range than this are probably masks or labels, or have a different range.
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
-# What the user's function has given for each root, and the readings of that; they last as long as the function.
+# Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
 _GIVEN: weakref.WeakKeyDictionary[user_code.Maker, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
 _READINGS: weakref.WeakKeyDictionary[user_code.Maker, dict[str, DataSet]]
 _GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
 def own_data(data: Data) -> DataSet:
-    """The dataset of `--code` or of `degan.train`. Raises UsageError: there is none, or it cannot be used."""
-    # The workers of a run that are threads of one process share one reading.
+    """Build the dataset of `--code` or `degan.train`. Raises UsageError if it is missing or unusable."""
+    # Workers of one run that are threads of one process share a dataset.
     run = re.sub(r"/w[0-9]+$", "", data.history) if isinstance(data, RunData) else ""
     ancestor = data.ancestor if isinstance(data, RunData) else ""
     declared = data.classes, data.channels, data.size, data.window, data.label_map
@@ -77,7 +77,7 @@ def _made(make: user_code.Maker, data: Data) -> DataSet:
 def _parts(
     given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
 ) -> tuple[list[Any], Any]:
-    """One dataset, or those for training and testing; and the one for validation, or None. Raises UsageError."""
+    """Return one dataset or (train, test), and the validation dataset or None. Raises UsageError."""
     if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
         given = [{"train": [], **given[0]}]
     datasets = [dataset for one in given for dataset in unpack(one)]
@@ -104,13 +104,15 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
             return found
         if data.channels or data.size or data.window:
             raise DataError(
-                "data.channels, size and window change images, but your loss gets the items as they are; leave them "
-                "out, and convert the items in your dataset"
+                "data.channels, size and window transform images, but your loss receives the items unchanged; remove "
+                "these settings, and convert the items in your dataset"
             )
         datasets, valid = _parts(parts, data, ask, raw.datasets_of)
         return raw.of_datasets(datasets, data, valid)
     if user_code.optional("collate_fn") is not None and user_code.optional("generator") is None:
-        user_code.warn("your collate_fn is not used for a classifier's samples; call the network model, and add a loss")
+        user_code.warn(
+            "your collate_fn is not used for a classifier's samples; to use it, name the network model and add a loss"
+        )
     try:
         datasets, valid = _parts(parts, data, ask, unpack)
         return of_datasets(datasets, data, valid)
@@ -121,9 +123,9 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
 
 
 def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
-    """The data as samples and classes, if its one-hot or float labels are meant so; else None.
+    """Build the dataset with its one-hot or float labels as classes, if that is what they mean; else None.
 
-    They are for a run that has read them so, and where the classifier's loss can use them in no other way.
+    They are classes if a stored run read them that way, or if the classifier's loss accepts them only in that form.
     """
     if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
         return None
@@ -143,7 +145,7 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
 
 
 def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
-    """Look at one dataset, of which a seeded tenth is held out, or at a training and a test part.
+    """Scan a training and a test dataset, or a single one from which a seeded tenth is held out.
 
     Args:
         valid: the validation part; None without one.
@@ -156,26 +158,30 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     form = data.size, data.channels, data.label_column
     of_train, of_test = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
     check_column(datasets[0], data.label_column)
-    # Random augmentation is then the same at every worker, and so are the copies.
+    # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.same_numbers():
-        train = _look(of_train, ranges)
-        test = _look(of_test, ranges) if len(of_test.numbers) else _Looked(of_test, train.shape, [], [], b"")
+        train = _scan(of_train, ranges)
+        test = _scan(of_test, ranges) if len(of_test.numbers) else _ScannedPart(of_test, train.shape, [], [], b"")
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
-            f"your dataset's test samples are {in_words(test.shape)}, and the training samples are "
-            f"{in_words(train.shape)}"
+            f"your dataset's test samples are {in_words(test.shape)}, but the training samples are "
+            f"{in_words(train.shape)}; give all samples the same shape"
         )
 
     shape = (data.channels, *shape[1:]) if data.channels else shape
 
     names = max((names_of(one, data.label_column) for one in datasets), key=len)
     before = history.of_run(data)
-    # A run without a history cannot resume with other labels.
+    # A run without a history must keep its original labels to resume.
     is_unrecorded = before is None and history.first_release(data) is not None
-    classes, labels = agree(names, [part.labels if is_unrecorded else _by(names, part) for part in (train, test)])
-    own_classes, mapped = classes, None
-    left_out, warnings = LeftOut(), list(_doubts_of_values(ranges, shape, data))
+    classes, labels = agree(
+        names, [part.labels if is_unrecorded else _renumbered(names, part) for part in (train, test)]
+    )
+    own_classes = classes
+    mapped = None
+    left_out = LeftOut()
+    warnings = list(_value_warnings(ranges, shape, data))
     if data.classes or data.label_map:
         counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
         mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
@@ -188,7 +194,9 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     of_items = None if patients is None else patients[0]
     (train, labels[0]), (test, labels[1]), divided = _divided(train, test, labels, len(datasets) == 1, of_items, data)
     if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
-        raise DataError("data.classes: leaves a part of your dataset without samples; map more labels, or add samples")
+        raise DataError(
+            "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
+        )
 
     scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
     scales |= {FREE: Scale(*data.window)} if data.window and FREE in ranges else {}
@@ -199,14 +207,14 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     }
     if valid is not None:
         try:
-            looked, of_valid = _look_at_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
+            scanned, of_valid = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
             if mapped is not None:
-                looked, of_valid = _mapped(looked, [own_classes[label] for label in of_valid], mapped, left_out)
-            sources["valid"] = OwnSource(looked, of_valid, classes, shape, scales)
+                scanned, of_valid = _mapped(scanned, [own_classes[label] for label in of_valid], mapped, left_out)
+            sources["valid"] = OwnSource(scanned, of_valid, classes, shape, scales)
             for number in range(len(of_valid)):
                 sources["valid"].take([number])
         except UsageError as error:
-            # No weight depends on this part, so it stops no run.
+            # The weights do not depend on this part, so a problem with it is only a warning.
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
     if patients is not None:
@@ -238,9 +246,9 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             *warnings,
             *(divided.warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
-            *_doubts_of_parts(train, test, np.concatenate(labels), () if data.classes else classes),
+            *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
-        # The samples may be changed at random, so they do not count.
+        # Samples may be randomly augmented, so the digest covers only the labels.
         content=lambda: labels,
         history=now,
         changes=changes,
@@ -249,17 +257,19 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     )
 
 
-def _look_at_valid(items: _Items, classes: Sequence[str]) -> tuple[_Looked, np.ndarray]:
-    """A validation part and its labels among the classes of the other parts. Raises UsageError: it does not fit."""
-    looked = _look(items, Ranges())
+def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
+    """Scan a validation part, and map its labels to the other parts' classes. Raises UsageError on a mismatch."""
+    scanned = _scan(items, Ranges())
     own = names_of(items.dataset, items.label_column)
     if not set(own) <= set(classes):
         raise DataError(f"its classes are {', '.join(own)}; give all parts the same ones")
-    return looked, agree(classes, [_by(classes, looked)])[1][0]
+    return scanned, agree(classes, [_renumbered(classes, scanned)])[1][0]
 
 
-def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut) -> tuple[_Looked, np.ndarray]:
-    """The samples of a part that are of a class, and their labels."""
+def _mapped(
+    part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
+) -> tuple[_ScannedPart, np.ndarray]:
+    """Return the samples of a part that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
             left_out.add(mapped.reasons[name], f"sample {number}")
@@ -267,8 +277,8 @@ def _mapped(part: _Looked, names: list[str], mapped: ClassMap, left_out: LeftOut
     return part.at(kept), np.array([mapped.numbers[names[place]] for place in kept], dtype=np.int64)
 
 
-def _by(names: Sequence[str], part: _Looked) -> list[Label]:
-    """The labels of a part among the classes of all parts; its dataset may list fewer. Raises DataError."""
+def _renumbered(names: Sequence[str], part: _ScannedPart) -> list[Label]:
+    """Renumber a part's labels by the classes of all parts, since its dataset may list fewer. Raises DataError."""
     moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
     return [
         Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
@@ -276,30 +286,39 @@ def _by(names: Sequence[str], part: _Looked) -> list[Label]:
 
 
 def _divided(
-    train: _Looked, test: _Looked, labels: list[np.ndarray], is_single: bool, patients: np.ndarray | None, data: Data
-) -> tuple[tuple[_Looked, np.ndarray], tuple[_Looked, np.ndarray], division.Division]:
-    """The two parts with their labels, as `degan.data.custom.division` has them."""
-    contents, given = [*train.contents, *test.contents], [False] * len(train.contents) + [True] * len(test.contents)
+    train: _ScannedPart,
+    test: _ScannedPart,
+    labels: list[np.ndarray],
+    is_single: bool,
+    patients: np.ndarray | None,
+    data: Data,
+) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
+    """Apply `degan.data.custom.division`, and return both parts with their labels."""
+    contents = [*train.contents, *test.contents]
+    given = [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
         divided = division.of_given_parts(given, contents, data)
         kept = [place for place, part in enumerate(divided.is_test[len(train.contents) :]) if part]
         return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
 
-    numbers, of_all = np.concatenate([train.items.numbers, test.items.numbers]), np.concatenate(labels)
+    numbers = np.concatenate([train.items.numbers, test.items.numbers])
+    of_all = np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
     divided = division.of_one_dataset(given, contents, of_all.tolist(), groups.tolist(), data)
     if divided.is_test == given:
         return (train, labels[0]), (test, labels[1]), divided
     items = dataclasses.replace(train.items, numbers=numbers)
-    both = _Looked(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
-    order, is_test = np.argsort(numbers), np.array(divided.is_test)
-    trained, tested = order[~is_test[order]], order[is_test[order]]
+    both = _ScannedPart(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
+    order = np.argsort(numbers)
+    is_test = np.array(divided.is_test)
+    trained = order[~is_test[order]]
+    tested = order[is_test[order]]
     return (both.at(trained.tolist()), of_all[trained]), (both.at(tested.tolist()), of_all[tested]), divided
 
 
 @dataclass(frozen=True)
 class _Items:
-    """One part: a dataset, the numbers of the items that belong to the part, and their declared form."""
+    """One part: a dataset, the indices of the part's items, and their declared size and channels."""
 
     dataset: Any
     numbers: np.ndarray
@@ -307,8 +326,8 @@ class _Items:
     channels: int | None = None
     label_column: str | None = None
 
-    def read(self, number: int) -> tuple[Sample, Any]:
-        """A sample, and its label as it was given. Raises UsageError: the sample cannot be used."""
+    def read(self, number: int) -> tuple[ParsedSample, Any]:
+        """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
             given, label = parted(item, self.label_column)
@@ -321,13 +340,13 @@ class _Items:
 
 
 @dataclass(frozen=True)
-class _Looked:
-    """A part after one look at each item.
+class _ScannedPart:
+    """A part after each of its items has been scanned.
 
     Attributes:
-        shape: for its samples.
-        labels, contents: of each item, its label as given and a digest of its values.
-        digest: of the values of all.
+        shape: the common shape of its samples.
+        labels, contents: each item's label, and the digest of its values.
+        digest: the digest of all values.
     """
 
     items: _Items
@@ -336,22 +355,22 @@ class _Looked:
     contents: list[str]
     digest: bytes
 
-    def at(self, places: list[int]) -> _Looked:
-        """Some of its items."""
+    def at(self, places: list[int]) -> _ScannedPart:
+        """Return the subset at these positions."""
         if places == list(range(len(self.labels))):
             return self
         items = dataclasses.replace(self.items, numbers=self.items.numbers[places])
         contents = [self.contents[place] for place in places]
         digest = hashlib.sha256("".join(contents).encode()).digest()
-        return _Looked(items, self.shape, [self.labels[place] for place in places], contents, digest)
+        return _ScannedPart(items, self.shape, [self.labels[place] for place in places], contents, digest)
 
 
 class OwnSource(Source):
-    """One part of a custom dataset; `scales` are for the kinds of wide values that the dataset has."""
+    """One part of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
 
     def __init__(
         self,
-        part: _Looked,
+        part: _ScannedPart,
         labels: np.ndarray,
         classes: Sequence[str],
         sample_shape: tuple[int, ...],
@@ -372,7 +391,7 @@ class OwnSource(Source):
             samples = [scaled(one) if one.dtype == torch.uint8 else one for one in samples]
         return torch.stack(samples)
 
-    def _compact(self, sample: Sample) -> torch.Tensor:
+    def _compact(self, sample: ParsedSample) -> torch.Tensor:
         if isinstance(sample.values, Image.Image):
             return torch.from_numpy(np.array(pixels_of(sample.values, self.sample_shape[0], self._scales)))
         if sample.kind == BYTES:
@@ -382,31 +401,32 @@ class OwnSource(Source):
     def content(self) -> Content:
         return [self._digest, repr(sorted(self._scales.items())).encode() if self._scales else b""]
 
-    def _read(self, index: int) -> Sample:
-        """One sample. Raises DataError: it is no longer of the shape and of the kinds that were there at the start."""
+    def _read(self, index: int) -> ParsedSample:
+        """Read one sample. Raises DataError if its shape or kind of values was not seen in the startup scan."""
         number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
         if _shape(number, sample, self.sample_shape) != self.sample_shape:
-            raise _refusal(number, "has colours now, and no sample had any at the start")
+            raise _refusal(number, "is now in colour, but all samples were greyscale at the start")
         if sample.kind in WIDE and sample.kind not in self._scales:
-            raise _refusal(number, f"has {sample.kind} now, and no sample had any at the start")
+            raise _refusal(number, f"now has {sample.kind}, but no sample had any at the start")
         return sample
 
 
-# --- the look at the start ------------------------------------------------------------------------
+# --- the startup scan -----------------------------------------------------------------------------
 
 
-def _look(items: _Items, ranges: Ranges) -> _Looked:
-    """Look at each item of a part, and widen `ranges` by its values.
+def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
+    """Scan each item of a part, and widen `ranges` to include its values.
 
     Raises:
-        UsageError: a sample cannot be used, or has another shape than the first one, or another type of label.
+        UsageError: a sample is unusable, or differs from the first one in shape or in the type of its label.
     """
     if not len(items.numbers):
         raise DataError("your dataset has no samples")
     shape: tuple[int, ...] = ()
     labels: list[Label] = []
-    contents, digest = [], hashlib.sha256()
+    contents = []
+    digest = hashlib.sha256()
     for number in items.numbers.tolist():
         sample, given = items.read(number)
         try:
@@ -416,7 +436,9 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
         shape = _shape(number, sample, shape or sample.shape)
         if labels and type(label.value) is not type(labels[0].value):
             raise _refusal(
-                number, f"cannot be used: its label is {label.value!r}, and that of the first is {labels[0].value!r}"
+                number,
+                f"cannot be used: its label is {label.value!r}, but the first sample's is {labels[0].value!r}; "
+                "use one type of label",
             )
         labels.append(label)
 
@@ -424,14 +446,17 @@ def _look(items: _Items, ranges: Ranges) -> _Looked:
         ranges.widen(sample.kind, float(values.min()), float(values.max()))
         digest.update(content := values.tobytes())
         contents.append(history.hashed(content))
-    return _Looked(items, shape, labels, contents, digest.digest())
+    return _ScannedPart(items, shape, labels, contents, digest.digest())
 
 
-def _shape(number: int, sample: Sample, before: tuple[int, ...]) -> tuple[int, ...]:
-    """The shape for this sample and those before it. Raises DataError: they do not fit together."""
+def _shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the common shape of this sample and the previous ones. Raises DataError if there is none."""
     shape = common(sample.shape, before)
     if shape is None:
-        raise _refusal(number, f"is {in_words(sample.shape)}, and the first one is {in_words(before)}")
+        raise _refusal(
+            number,
+            f"is {in_words(sample.shape)}, but the first one is {in_words(before)}; give all samples the same shape",
+        )
     return shape
 
 
@@ -439,11 +464,11 @@ def _refusal(number: int, why: str) -> DataError:
     return DataError(f"your dataset's sample {number} {why}")
 
 
-# --- what the user is told ------------------------------------------------------------------------
+# --- descriptions and warnings --------------------------------------------------------------------
 
 
 def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
-    """The rule of the values of each kind."""
+    """Describe how each kind of value is scaled."""
     if not ranges.keys().isdisjoint(EIGHT_BITS):
         yield RULE_OF_8_BITS
     for kind, scale in scales.items():
@@ -453,7 +478,7 @@ def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
         yield f"{low:.3g} to {high:.3g}"
 
 
-def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
+def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
     """Warnings about images whose values are probably not what the user intends."""
     if len(shape) != 3 or data.window:
         return
@@ -464,18 +489,23 @@ def _doubts_of_values(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Ite
         scale = ranges.scales().get(kind, Scale(0, 255))
         if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
-            yield f"the values are {told}, and a generator's are from -1 to 1; {fix}"
+            yield f"the values are {told}, but a generator's are from -1 to 1; {fix}"
         if kind != FREE and high - low < _LEAST_SPAN * (scale.high - scale.low):
-            yield f"the images have values {told}, of {scale}: are they masks or labels, or is their range different?"
+            yield (
+                f"the images have values {told}, in a range of {scale}; check whether they are masks or labels, or "
+                "have a different range"
+            )
 
 
-def _doubts_of_parts(train: _Looked, test: _Looked, labels: np.ndarray, classes: Sequence[str]) -> Iterator[str]:
-    """Warnings about the test part, and about the labels of both parts; `classes` is empty where they are declared."""
+def _part_warnings(
+    train: _ScannedPart, test: _ScannedPart, labels: np.ndarray, classes: Sequence[str]
+) -> Iterator[str]:
+    """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
-        yield f"the test samples have no labels; all are taken for {classes[0]}"
+        yield f"the test samples have no labels, so all are treated as class {classes[0]}"
     if train.digest == test.digest:
         yield "the test samples are the training samples, so the metrics say nothing about new ones"
     if 0 not in labels and classes:
         yield f"no sample is of class {classes[0]}; labels count from 0"
     if 1 < len(np.unique(labels)) == len(labels):
-        yield "each sample has a label of its own: are these numbers or names of samples, and no classes?"
+        yield "every sample has a different label; check that the labels are classes, not sample IDs"

@@ -17,7 +17,8 @@ from degan.data.extras import library
 # Baseline, extended, lossless, and lossless with first-order prediction; lossless and near-lossless JPEG-LS.
 _JPEG = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (50, 51, 57, 70))
 _JPEG_LS = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (80, 81))
-_SCAN, _END = b"\xff\xda", b"\xff\xd9"
+_SCAN = b"\xff\xda"
+_END = b"\xff\xd9"
 
 DECODER_DEPENDENCIES = dict.fromkeys((*_JPEG, *_JPEG_LS), ("imagecodecs",))
 
@@ -28,12 +29,12 @@ def is_available(uid: str) -> bool:
 
 
 def codecs() -> Any:
-    """The module imagecodecs. Raises DataError: it is not installed."""
+    """Import imagecodecs. Raises DataError if it is not installed."""
     return library("imagecodecs", "DICOM files in JPEG")
 
 
 def decode_frame(source: bytes, runner: Any) -> bytearray:
-    """The stored values of a frame; pydicom converts their colours. Raises ValueError: the frame is cut off."""
+    """Decode a frame's stored values; pydicom converts the colours. Raises ValueError if the frame is truncated."""
     has_end = _END in source[source.rfind(_SCAN) :]
     if runner.transfer_syntax in _JPEG_LS:
         # DICOM pads a frame to an even length.
@@ -45,10 +46,10 @@ def decode_frame(source: bytes, runner: Any) -> bytearray:
         values = decode(source)
         # libjpeg-turbo fills missing rows with grey. A stream that lacks only its end marker ignores what follows it.
         if not has_end and not np.array_equal(values, decode(source + b"\xaa" * 64 + _END)):
-            raise ValueError("its JPEG data is cut off")
+            raise ValueError("its JPEG data is truncated")
 
     is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)
     runner.set_option("planar_configuration", int(is_planar))
     runner.set_option("bits_allocated", 8 * values.itemsize)
-    # pydicom extends the sign of JPEG-LS in place.
+    # A bytearray, because pydicom sign-extends JPEG-LS in place.
     return bytearray(np.asarray(values, values.dtype.newbyteorder("<")).tobytes())

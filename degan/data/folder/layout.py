@@ -1,14 +1,13 @@
-"""The folders of the training part and of the test part, and the unused ones; or one line about the doubt that remains.
+"""Finds the folders of the training, test and validation parts, or explains in one line why they are ambiguous.
 
-    root/train/<class>/...  root/test/<class>/...     the parts by the usual names, in any case (see `role`)
-    root/images/train/...   root/images/test/...      the same, one folder further down
-    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part, where there is no other
+    root/train/<class>/...  root/test/<class>/...     parts with conventional names, in any case (see `role`)
+    root/images/train/...   root/images/test/...      the same, one level deeper
+    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part if there is no other
     root/<class>/...                                  no parts: a tenth of every class is held out (`parts`)
 
-A label list takes the place of class folders (`label_lists`). Images without either are one class.
-
-A folder that could be either a part or a class stops the run, because a wrong guess trains on the test part.
-`data.part_folders` names the parts instead, and then no name of a folder means anything.
+A label list replaces class folders (`label_lists`). Images with neither form one class. A folder that could be either a
+part or a class stops the run, because a wrong guess would train on the test part. If `data.part_folders` names the
+parts, folder names are not interpreted.
 """
 
 from __future__ import annotations
@@ -33,22 +32,24 @@ from degan.settings.schema.data import FOLDER, Data, Own
 
 EMPTY = "folder without images"
 OTHERS = "folder without images, but with other files"
-EXPECTED = "images, or one sub-folder of images a class, in data.root itself or in data.root/train (and data.root/test)"
+EXPECTED = (
+    "images, or one sub-folder of images per class, in data.root itself or in data.root/train (and data.root/test)"
+)
 
-# The names of the parts' folders that need no setting.
+# The names of part folders that are recognised without a warning.
 _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
-class Layout:
-    """The class folders of the two parts; of a list, one folder for each label.
+class FolderLayout:
+    """The class folders of each part. With a label list, there is one virtual folder per label.
 
     Attributes:
         classes: those of the training part.
         tested: those of the test part; None where no folder is set apart for testing.
-        origin: where the parts come from, for the user.
-        lists: what label lists say of the images.
-        rules: by which the folder is read.
+        origin: a description of where the parts come from.
+        lists: what the label lists say about the images.
+        rules: the version of the rules by which the folder is read.
         validated: those of a validation part beside the test part.
     """
 
@@ -71,9 +72,9 @@ class Layout:
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
-        """By the path of each image, the name of the first folder below its class at which the images part ways."""
+        """By image path: the name of its folder at the first level below its class at which the paths diverge."""
         names: dict[str, str] = {}
-        groups = [folder.pictures() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
+        groups = [folder.all_images() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         for place in dict.fromkeys(places):
             paths = [file.path for files, its in zip(groups, places, strict=True) if its == place for file in files]
@@ -84,20 +85,21 @@ class Layout:
         return names
 
     def folder_of(self, file: File) -> str:
-        """The name of the folder that holds an image within its class; "" where it lies in the class folder itself."""
+        """Return the name of an image's sub-folder within its class; "" if it is directly in the class folder."""
         return self._subfolders.get(file.path, "")
 
 
-def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Layout:
+def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> FolderLayout:
     """Find the parts and the classes in a folder.
 
     Args:
-        left_out: masks, images that are in no part, and folders without images, are added.
+        left_out: receives the masks, the images outside all parts, and the folders without images.
 
     Raises:
-        UsageError: no images, or more than one reading.
+        UsageError: there are no images, or the layout is ambiguous.
     """
-    lists, is_first_release = _lists(tree, left_out, data, rules, guesses), rules <= Rules.FIRST_LISTS
+    lists = _lists(tree, left_out, data, rules, guesses)
+    is_first_release = rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
     place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
     homes: dict[str, Folder] = {}
@@ -111,19 +113,23 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     tested: list[Folder] | None = None
     validated: list[Folder] = []
     if not parts:
-        home, origin = place, "no folders for parts"
+        home = place
+        origin = "no folders for parts"
         classes = _classes(home, lists, left_out, by_names)
     else:
         first, *others = parts
-        classes, tests = classes_of(first), {its_role: parts[its_role] for its_role in others}
-        home, origin = homes[first], f"training: {shown(parts[first].path)}"
+        classes = classes_of(first)
+        tests = {its_role: parts[its_role] for its_role in others}
+        home = homes[first]
+        origin = f"training: {shown(parts[first].path)}"
         used = {"train": home.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
-        if tests and may_lack_test and not any(part.has_pictures for part in tests.values()):
+        if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
         elif tests:
             its_role = _choose(tests, classes, lists, is_first_release)
-            tested, used["test"] = classes_of(its_role), homes[its_role].path
+            tested = classes_of(its_role)
+            used["test"] = homes[its_role].path
             if not data.classes and not data.label_map:
                 _refuse_unknown(tested, classes, parts[first])
             origin += f"; testing: {shown(tests[its_role].path)}"
@@ -134,20 +140,20 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
                 elif other_role != its_role:
                     _leave_out_part(other, left_out)
         if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
-            guess = f"the folders {_few(list(parts.values()))} are taken for parts"
+            guess = f"the folders {_few(list(parts.values()))} are assumed to be parts"
             guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
     lists.leave_out_unused()
 
-    # A site without images of a class has its empty folder, so that all sites infer the same classes.
+    # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
-        classes = [inner for inner in home.folders if inner.has_pictures or not (inner.has_others or inner.folders)]
-    return Layout(classes, tested, origin, lists, rules, validated)
+        classes = [inner for inner in home.folders if inner.has_images or not (inner.has_others or inner.folders)]
+    return FolderLayout(classes, tested, origin, lists, rules, validated)
 
 
-def as_one_class(layout: Layout) -> Layout:
-    """A layout without a test folder, in which the folders are no classes."""
+def as_one_class(layout: FolderLayout) -> FolderLayout:
+    """Merge all folders of a layout that has no test folder into one class."""
     first = layout.classes[0]
-    files = [file for folder in layout.classes for file in folder.pictures()]
+    files = [file for folder in layout.classes for file in folder.all_images()]
     everything = Folder(first.root, os.path.dirname(first.path), ALL, files)
     return replace(layout, classes=[everything], origin=f"{layout.origin}; the folders are patients, and no classes")
 
@@ -156,7 +162,7 @@ def as_one_class(layout: Layout) -> Layout:
 
 
 def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
-    """Remove from the tree what is no sample, and read the label lists."""
+    """Remove the files that are not samples from the tree, and read the label lists."""
     if rules > Rules.FIRST_LISTS:
         masks.remove(tree, left_out, data, rules, guesses)
         return LabelLists(tree, left_out, data, guesses)
@@ -165,18 +171,19 @@ def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
 
 
 def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
-    """Where a list is unclear, take the class folders, or the labels that the first release read in it.
+    """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
 
     Args:
         parts: the training part first.
 
     Raises:
-        UsageError: the list's own, where there is neither.
+        UsageError: the list's own error, if neither fallback exists.
     """
-    first, labelled = FirstLists(tree, LeftOut()), set(lists.labels)
+    first = FirstLists(tree, LeftOut())
+    labelled = set(lists.labels)
     for error, place, title in lists.unclear:
         problem = str(error).removeprefix("data.root: ")
-        inside = [file.path in labelled for file in place.pictures()]
+        inside = [file.path in labelled for file in place.all_images()]
         if any(inside) or labelled and not inside:
             guesses.warn(f"a list is not used: {problem}")
             continue
@@ -187,15 +194,20 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
         if listed[0]:
             lists.labels |= {file.path: one.name for classes in listed for one in classes for file in one.files}
             lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first.used}
-            guess = f"the list is unclear ({problem}), so its first usual column is taken for the labels"
+            guess = (
+                f"the list is ambiguous ({problem}), so its first column with a conventional title is used for the "
+                "labels"
+            )
             if title is None:
                 guesses.warn(guess)
             else:
                 guesses.note(guess, "label_column", title)
         elif parts[0].filled:
-            # Labels that other lists give to some of the folders would hide the rest.
+            # Labels that other lists give to only some folders would hide the remaining folders.
             lists.labels.clear()
-            guesses.note(f"the list is unclear ({problem}), so the folders are the classes", "label_column", FOLDER)
+            guesses.note(
+                f"the list is ambiguous ({problem}), so the folders are used as the classes", "label_column", FOLDER
+            )
         else:
             raise error
 
@@ -205,20 +217,21 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
 
 def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
     """The folders of `data.part_folders` by their roles, in the order of `WORDS`. Raises DataError."""
-    folders, parts = {normal(folder.path): folder for folder in tree.walk()}, {}
+    folders = {normal(folder.path): folder for folder in tree.walk()}
+    parts = {}
     for its_role, path in (data.part_folders or {}).items():
         if (part := folders.get(normal(os.path.normpath(path)))) is None:
             raise DataError(f"data.part_folders: {tree} has no folder {path!r}; give its path relative to data.root")
         parts[its_role] = part
-    inside = [file.path for part in parts.values() for file in part.pictures()]
+    inside = [file.path for part in parts.values() for file in part.all_images()]
     if len(known := set(inside)) < len(inside):
         raise DataError("data.part_folders: one folder holds another; give each part a folder of its own")
-    left_out.add(OUTSIDE, *(file.path for file in tree.pictures() if parts and file.path not in known))
+    left_out.add(OUTSIDE, *(file.path for file in tree.all_images() if parts and file.path not in known))
     return {its_role: parts[its_role] for its_role in WORDS if its_role in parts}
 
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
-    """The folder that holds the parts, or else the classes; and the parts by their roles, the training part first."""
+    """Return the folder that holds the parts (or the classes), and the parts by role, with training first."""
     place = _place_of_parts(tree, left_out)
     if not roles(place.folders):
         return place, {}
@@ -233,7 +246,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
     while not roles(place.folders) and (part := next(_parts_below(place), None)):
         if len(place.filled) > 1:
             raise DataError(
-                f"data.root: {part} looks like a part, and lies within one of several folders with images "
+                f"data.root: {part} looks like a part, but is inside one of several folders with images "
                 f"({_few(place.filled)}); set data.root to the folder that holds the parts, or sort the images as "
                 "train/<class> and test/<class>"
             )
@@ -243,7 +256,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
 
 
 def _parts_below(folder: Folder) -> Iterator[Folder]:
-    """The folders below, at any depth, that have pictures and the name of a part."""
+    """Yield the folders at any depth that have images and are named like a part."""
     named = roles(folder.folders)
     for inner in folder.filled:
         if inner.path in named:
@@ -252,9 +265,9 @@ def _parts_below(folder: Folder) -> Iterator[Folder]:
 
 
 def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
-    """The training part among the sub-folders, and the parts that could measure by their roles, "test" first.
+    """Return the training folder, and the evaluation folders by role, with "test" first.
 
-    Nothing is trained on external data, so any of its parts can stand for the training part.
+    External data is never trained on, so any of its parts can stand in for the training part.
     """
     named = roles(place.folders)
     parts = {}
@@ -266,43 +279,43 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
             parts[its_role] = folders[0]
 
     if is_external:
-        parts = {its_role: part for its_role, part in parts.items() if part.has_pictures} or parts
+        parts = {its_role: part for its_role, part in parts.items() if part.has_images} or parts
     train = parts.pop(next(iter(parts)) if is_external else "train", None)
     if train is None:
         raise DataError(
-            f"data.root: {_and(list(parts.values()))} looks like a part for testing, and {place} has no train folder; "
-            "add one, or write data.part_folders: {} if it is a class"
+            f"data.root: {_and(list(parts.values()))} looks like a test part, but {place} has no train folder; add "
+            f"one, or write data.part_folders: {{}} if it is a class"
         )
     strangers = [folder for folder in place.filled if folder.path not in named]
     if strangers:
         raise DataError(
-            f"data.root: {train} looks like the training part, and {_and(strangers)} beside it with images is no "
-            "part; move it into a class folder or away, or rename the first if it is a class; "
-            "data.part_folders names the parts"
+            f"data.root: {train} looks like the training part, but {_and(strangers)} next to it has images and is not "
+            "a part; move that into a class folder or out of data.root, rename the first if it is a class, or name "
+            "the parts in data.part_folders"
         )
     _refuse_broken(place)
     return train, parts
 
 
 def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
-    """The role of the test part: that of the first one whose images are in classes."""
+    """Return the role of the test part: the first one whose images are sorted into classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
-        sorted_roles = [its_role for its_role, part in tests.items() if part.has_pictures]
+        sorted_roles = [its_role for its_role, part in tests.items() if part.has_images]
     if not sorted_roles:
         part = next(iter(tests.values()))
-        if not part.has_pictures:
+        if not part.has_images:
             raise DataError(f"data.root: {part} has no images; fill it or remove it")
         raise DataError(
-            f"data.root: the {len(part.pictures()):,} images in {part} are in no class folder; sort them into the "
-            f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away, and a tenth of each "
-            "class is held out"
+            f"data.root: the {len(part.all_images()):,} images in {part} are not in class folders; sort them into the "
+            f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away to hold out a tenth "
+            "of each class instead"
         )
     return sorted_roles[0]
 
 
 def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
-    """The class folders of a validation part; none where its images are not in classes, which stops no run."""
+    """Return the class folders of the validation part; [] if its images are not in classes, which is not an error."""
     try:
         found = classes_of("valid")
     except DataError:
@@ -311,14 +324,14 @@ def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder])
 
 
 def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
-    paths = [file.path for file in part.pictures()]
+    paths = [file.path for file in part.all_images()]
     left_out.add(f"image of a part that is not used ({shown(part.path)})", *paths)
     if not paths:
         left_out.add(EMPTY, part.path)
 
 
 def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
-    """The folder of the classes: seg_train/seg_train/<class> has one more level."""
+    """Descend to the folder that holds the classes, as in seg_train/seg_train/<class>."""
     while named := roles(part.folders):
         if len(part.folders) > 1 or its_role not in named.values():
             raise DataError(
@@ -335,17 +348,17 @@ def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
 
 
 def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
-    """The pictures of each label in a list, or the sub-folders with pictures, or all pictures as one class.
+    """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:
-        by_names: whether the parts are known by their names, so that no class may have such a name.
+        by_names: whether parts are recognised by their names, so that no class may have such a name.
 
     Raises:
-        DataError: there are none, or a folder has lost all of its pictures.
+        DataError: there are no images, or all images of a folder are broken links.
     """
     if listed := lists.classes(folder):
         known = {file.path for each in listed for file in each.files}
-        left_out.add(UNLISTED, *(file.path for file in folder.pictures() if file.path not in known))
+        left_out.add(UNLISTED, *(file.path for file in folder.all_images() if file.path not in known))
         return listed
 
     _refuse_broken(folder)
@@ -353,11 +366,11 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
         return [Folder(folder.root, folder.path, ALL, folder.files)]
 
     _leave_out_loose(folder, left_out)
-    for empty in (inner for inner in folder.folders if not inner.has_pictures):
+    for empty in (inner for inner in folder.folders if not inner.has_images):
         if broken := [link for each in empty.walk() for link in each.broken]:
             raise DataError(
-                f"{empty} has no images, but {len(broken):,} links to nothing ({shown(broken[0])}); "
-                "make their files available, or remove the folder"
+                f"{empty} has no images, only {len(broken):,} broken links ({shown(broken[0])}); restore their "
+                "targets, or remove the folder"
             )
         left_out.add(OTHERS if any(each.has_others for each in empty.walk()) else EMPTY, empty.path)
 
@@ -371,8 +384,8 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
         return folder.filled
     if part := next((part for inner in folder.filled for part in _parts_below(inner)), None):
         raise DataError(
-            f"data.root: {part} looks like a part, and lies within a class; "
-            f"sort the images as train/<class> and test/<class>, or rename it if it is no part"
+            f"data.root: {part} looks like a part, but is inside a class folder; sort the images as train/<class> and "
+            "test/<class>, or rename it if it is not a part"
         )
     _refuse_doubtful(folder)
     return folder.filled
@@ -383,7 +396,7 @@ def _leave_out_loose(folder: Folder, left_out: LeftOut) -> None:
 
 
 def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) -> None:
-    """Refuse a class of the test part that is not trained on."""
+    """Refuse a test class that the training part lacks."""
     known = {normal(folder.name) for folder in classes}
     for folder in tested:
         if normal(folder.name) not in known:
@@ -394,7 +407,7 @@ def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) 
 
 
 def _refuse_doubtful(folder: Folder) -> None:
-    """Refuse siblings of which one's name has a word for training and another's a word for testing."""
+    """Refuse sibling folders whose names contain a word for training and a word for testing."""
     for each in folder.walk():
         train, test = (
             [inner for inner in each.filled if word.search(BETWEEN_WORDS.sub(" ", inner.name).casefold())]
@@ -402,18 +415,18 @@ def _refuse_doubtful(folder: Folder) -> None:
         )
         if pair := next(([one, other] for one in train for other in test if one is not other), None):
             raise DataError(
-                f"data.root: {_and(pair)} could be parts or classes; rename them to train and test if they "
-                "are parts, or one of them if they are classes; data.part_folders names the parts"
+                f"data.root: {_and(pair)} could be parts or classes; rename them to train and test if they are parts, "
+                "rename one of them if they are classes, or name the parts in data.part_folders"
             )
 
 
 def _refuse_broken(folder: Folder) -> None:
-    """Refuse a link to nothing in the place of a folder: nobody knows what would be there."""
+    """Refuse a broken link that may stand for a folder, because its content is unknown."""
     for link in folder.broken:
         if not names_a_file(link):
             raise DataError(
-                f"{shown(folder.root / link)} is a link to nothing in the place of a folder; "
-                "make its folder available, or remove the link"
+                f"{shown(folder.root / link)} is a broken link where a folder is expected; restore its target, or "
+                "remove the link"
             )
 
 

@@ -1,4 +1,4 @@
-"""Warnings about a folder that can be read, and is probably not as a person wants it; one sentence each."""
+"""One-sentence warnings about a folder that is readable, but probably not what the user intends."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from collections.abc import Iterator
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
 from degan.data.folder.check import Facts
 from degan.data.folder.label_lists import ALL, MISSING, PIECE
-from degan.data.folder.layout import OTHERS, Layout
-from degan.data.folder.parts import Parts
+from degan.data.folder.layout import OTHERS, FolderLayout
+from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import File, Folder
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.pixels import WIDE, Scale, scale_of
 from degan.settings.schema.data import Data
 
-# Pictures whose values fill less than this part of the range of 8 bits are probably masks or labels.
+# 8-bit images whose values span less than this are probably masks or labels.
 _LEAST_SPAN = 16
 _FEW_FOLDERS = 4
-# The name that StyleGAN's dataset_tool gives to a picture.
+# The name that StyleGAN's dataset_tool gives to an image.
 _OF_PIECE = re.compile(r"img[0-9]{8}\.")
-# The reasons to leave something out by which a class or a picture may be lost.
+# The reasons for skipping that may lose a class or an image.
 _LOSSES = {
-    OTHERS: "folders in the place of a class have no images, but other files",
+    OTHERS: "class folders have other files but no images",
     UNLISTED: "images have no label in the list of labels, and are left out",
     MISSING: "images of the list of labels are missing",
     NO_PART: "images are not marked as train, val or test in the split column, and are left out",
@@ -33,7 +33,7 @@ _TABLES = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "suffix 
 _OF_LABELS = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
 
-def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]:
+def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
     """The warnings about the classes, and about what is left out."""
     yield from parts.warnings
     classes = parts.names
@@ -45,8 +45,8 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
         )
     elif len(inside) > 1 and all(_names_inside(folder) == inside for folder in layout.classes):
         yield (
-            f"the classes {few(classes)} all have the same sub-folders ({few(inside)}); "
-            "are they parts, and these the classes?"
+            f"the classes {few(classes)} all have the same sub-folders ({few(inside)}); check whether they are parts, "
+            "with the sub-folders as the classes"
         )
 
     for reason, problem in _LOSSES.items():
@@ -54,38 +54,38 @@ def of_folders(layout: Layout, parts: Parts, left_out: LeftOut) -> Iterator[str]
             count, example = left_out[reason]
             yield f"{count:,} {problem} ({example})"
 
-    names = (os.path.basename(picture.file.path) for picture in parts.pictures)
+    names = (os.path.basename(record.file.path) for record in parts.records)
     if layout.rules == Rules.WITHOUT_LISTS:
         yield "this run began before degan read label lists, so its folders stay the classes"
     elif all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
-        yield f"{few(classes)} are folders of StyleGAN's dataset_tool, and no classes; copy its dataset.json, too"
+        yield f"{few(classes)} are folders of StyleGAN's dataset_tool, not classes; copy its dataset.json too"
 
     alike = {name.casefold(): name for name in classes}
     if other := next((name for name in classes if alike[name.casefold()] != name), None):
-        yield f"the classes {other} and {alike[other.casefold()]} differ only in capital letters; are they one class?"
+        yield f"the classes {other} and {alike[other.casefold()]} differ only in case; merge them if they are one class"
 
-    trained, tested = ({picture.label for picture in parts.of(is_test)} for is_test in (False, True))
+    trained, tested = ({record.label for record in parts.of(is_test)} for is_test in (False, True))
     if tested and (untested := [name for label, name in enumerate(classes) if label in trained - tested]):
         yield f"no test images of {few(untested)}"
     if untrained := [name for label, name in enumerate(classes) if label in tested - trained]:
         yield f"only test images of {few(untrained)}"
 
-    are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.pictures) / 10
+    are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.records) / 10
     tables = [left_out[reason][1] for reason in _TABLES if reason in left_out]
     table = next((path for path in tables if are_no_classes or _OF_LABELS.search(os.path.basename(path))), None)
     if table and not any(layout.lists.used.values()):
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
 
-def of_patients(layout: Layout, parts: Parts, data: Data) -> Iterator[str]:
-    """A warning about folders that are no classes, and may be patients."""
+def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
+    """Warn of sub-folders that may be patients, and that span the training and test parts."""
     if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
-        # A few folders within classes are more often kinds of images.
+        # A small number of sub-folders more often means image types than patients.
         least = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
         if len(trained) > least and (trained & tested) - {""} and not all(map(PIECE.fullmatch, trained)):
             yield (
-                f"the images lie in {len(trained | tested):,} folders, and test images come from folders that are "
+                f"the images are in {len(trained | tested):,} folders, and test images come from folders that are "
                 "trained on; if each folder is a patient, set data.group_by: folder"
             )
 
@@ -94,11 +94,12 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
     """The warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
     if again := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
-        first, second = shown(paths[again[0].place]), shown(again[0].path)
+        first = shown(paths[again[0].place])
+        second = shown(again[0].path)
         yield f"{len(again):,} images are there under two names by links, as {first} and {second}"
 
     if moving := [file for file, facts in files.items() if facts.is_animation]:
-        yield f"of {len(moving):,} files with several images the first is used ({shown(moving[0].path)})"
+        yield f"{len(moving):,} files hold several images, of which only the first is used ({shown(moving[0].path)})"
 
     if written := [file for file, facts in files.items() if facts.has_text]:
         yield (
@@ -108,7 +109,7 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
 
     decoded = [(file, facts.kind, facts.values) for file, facts in files.items() if facts.values]
     if decoded and all(values.is_constant for _, _, values in decoded):
-        yield f"all {len(decoded):,} images that were decoded are constant: each has one value everywhere"
+        yield f"all {len(decoded):,} decoded images are constant: each has one value everywhere"
 
     if narrow := [values for _, kind, values in decoded if kind not in WIDE]:
         low, high = min(values.low for values in narrow), max(values.high for values in narrow)
@@ -126,11 +127,11 @@ def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str
 
 
 def _names_inside(folder: Folder) -> list[str]:
-    """The names of the sub-folders with pictures, as shown; none where pictures lie beside them."""
+    """Return the printable names of the sub-folders with images; [] if the folder also has images directly."""
     return [] if folder.files else [shown(inner.name) for inner in folder.filled]
 
 
 def _is_smaller(kind: str, low: float, high: float, scale: Scale) -> bool:
-    """Whether a picture alone has a smaller usual range, in which it would look quite different."""
+    """Whether an image on its own would get a smaller standard range, in which it would look very different."""
     alone = scale_of(kind, low, high)
     return alone != scale and alone.is_usual and 0 < _LEAST_SPAN * (high - low) <= scale.high - scale.low

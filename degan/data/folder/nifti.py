@@ -1,7 +1,7 @@
-"""NIfTI volumes, read with nibabel. Each slice is a sample, shown as its DICOM image is (`geometry`).
+"""NIfTI volumes, read with nibabel. Each slice is a sample, oriented like a DICOM image (`geometry`).
 
-A volume is cut in the plane `data.plane`. Without it, thick slices and thin slabs are taken as they were acquired, and
-other volumes are cut into axial slices. One slice stays one slice. Of a time series the first volume is used.
+A volume is sliced in the plane `data.plane`. By default, thick slices and thin slabs keep their acquisition plane, and
+other volumes are sliced axially. A single slice stays one slice. Only the first volume of a time series is used.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.data.extras import library
-from degan.data.folder.geometry import AXIAL, PLANES, View, view_of
+from degan.data.folder.geometry import AXIAL, PLANES, SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
 
@@ -30,21 +30,21 @@ _SLAB = 4
 
 
 class Volume(NamedTuple):
-    """The slices of a file, from inferior, anterior or the patient's right on.
+    """The slices of a file, starting from inferior, anterior or the patient's right.
 
     Attributes:
         slices: (slices, height, width), or uint8 (slices, height, width, 3); scaled by the header's slope.
-        kind: of the values (`degan.data.pixels`).
+        kind: the kind of the values (`degan.data.pixels`).
         is_series: whether the file has more volumes than this one.
-        view: of `slices`, which are turned already: their plane, and the aspect of their pixels.
+        view: the plane and pixel aspect ratio of `slices`, which are already reoriented.
         image_type: as in `degan.data.folder.reading`.
-        is_revised: whether the first rules give other slices.
+        is_revised: whether version 1 of the reading rules gives different slices.
     """
 
     slices: np.ndarray
     kind: str
     is_series: bool
-    view: View
+    view: SliceView
     image_type: str
     is_revised: bool
 
@@ -56,14 +56,14 @@ def subject(path: str) -> str:
 
 
 def read(path: Path, reading: Reading = DEFAULT) -> Volume:
-    """Read a file. Raises Exception: of any kind, as nibabel does."""
+    """Read a file. nibabel may raise any exception."""
     image = _nibabel().load(path, mmap=False)
     if not hasattr(image, "affine") or len(image.shape) < 2:
         raise ValueError("it holds no volume")
     stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
 
     first = _first_slices(stored, image.affine)
-    slices, view = (first, View()) if reading.is_first else _slices(stored, image.affine, reading.plane)
+    slices, view = (first, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
     # Both are views of one array.
     is_revised = view.aspect != 1 or slices.__array_interface__ != first.__array_interface__
     is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
@@ -75,10 +75,11 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
 def images(
     path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
 ) -> Iterator[tuple[np.ndarray, float]]:
-    """These slices as uint8 (height, width) or (height, width, 3), each with its pixels' aspect. Raises as `read`."""
+    """Yield these slices as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio."""
     volume = read(path, reading)
     for number in numbers:
-        one, scale = volume.slices[number], scales.get(volume.kind)
+        one = volume.slices[number]
+        scale = scales.get(volume.kind)
         yield np.ascontiguousarray(scale.apply(one) if scale else one), volume.view.aspect
 
 
@@ -86,8 +87,8 @@ def _nibabel() -> Any:
     return library("nibabel", "NIfTI files")
 
 
-def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, View]:
-    """The stored values as (slices, height, width), and the view that remains."""
+def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, SliceView]:
+    """Reorient the stored values to (slices, height, width), and return them with their plane and aspect ratio."""
     # (axis of the array, axis of the patient), in millimetres. NIfTI's x and y are opposite to DICOM's.
     steps = affine[:3, :3].T * (-1, -1, 1)
     lengths = np.linalg.norm(steps, axis=1)
@@ -107,11 +108,11 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
 
     slices = view.apply(values.transpose(across, rows, columns), rows_axis=1)
     is_reversed = view.plane and directions[across, PLANES.index(view.plane)] < 0
-    return slices[::-1] if is_reversed else slices, View(view.plane, aspect=view.aspect)
+    return slices[::-1] if is_reversed else slices, SliceView(view.plane, aspect=view.aspect)
 
 
 def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
-    """The slices of the first rules: axial, but a single one as it is stored."""
+    """Slice by version 1 of the reading rules: axially, but a single slice as stored."""
     if values.shape[2] > 1 or values.shape[:2] == (1, 1):
         values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]
     return values.transpose(2, 1, 0)
@@ -124,7 +125,7 @@ def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
     if values.dtype.kind == "c":
         values = np.abs(values)
     if values.dtype.kind == "f":
-        # Tools write NaN outside of their mask.
+        # Some tools write NaN outside their mask.
         is_known = np.isfinite(values)
         values = np.where(is_known, values, values[is_known].min() if is_known.any() else 0)
     is_whole = values.dtype.kind in "ui" or bool((values == values.round()).all())

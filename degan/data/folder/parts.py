@@ -1,8 +1,8 @@
-"""The parts of a folder, image by image.
+"""Assigns each image of a folder to a part.
 
-The first of these decides on an image's part: a split column, the folders of the parts, the run's history, the
-hold-out. The hold-out keeps the images of a patient together, those of a volume, and copies of one image. What the
-initial weights have trained on is never tested (`degan.data.overlap`).
+The first of these that applies decides: a split column, the part folders, the run's history, the hold-out. The hold-out
+keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights were
+trained on are never tested (`degan.data.overlap`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from degan.data import overlap
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_among, class_map
 from degan.data.folder.check import Facts
-from degan.data.folder.layout import Layout
+from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import Patients
 from degan.data.folder.tree import File
 from degan.data.history import History, Matches, Rules, hashed, match
@@ -30,12 +30,12 @@ NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
-# The metrics of a GAN compare with two test images at least.
+# The metrics of a GAN need at least two test images.
 _LEAST_AT_A_SITE = 2
 
 
-class Picture(NamedTuple):
-    """A sample: its file, its normal path relative to the folder of its class, its label, and its frame or slice."""
+class ImageRecord(NamedTuple):
+    """A sample: its file, its normalised path relative to its class folder, its label, and its frame or slice."""
 
     file: File
     name: bytes
@@ -44,28 +44,28 @@ class Picture(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """Different for all samples of a folder."""
+        """Unique among the samples of a folder."""
         return self.file.key + (b"\0%d" % self.frame if self.frame else b"")
 
 
 @dataclass
-class Parts:
-    """The samples of a folder.
+class AssignedSamples:
+    """The samples of a folder, with their parts.
 
     Attributes:
-        names: of the classes.
-        pictures: by label and name.
-        is_test: of each picture.
-        matches: of each picture in the run's history.
-        origin: where the parts come from, for the user.
-        patients: of each image; "" where nothing names one.
-        contents: the digest of each image, as a history has it; while it is not known, a text that no other one has.
-        pixels: the same, but equal for all copies of an image.
+        names: the class names.
+        records: sorted by label and name.
+        is_test: for each sample.
+        matches: each sample's entry in the run's history.
+        origin: a description of where the parts come from.
+        patients: each sample's patient; "" if it is unknown.
+        contents: each sample's digest as in a history, or a unique placeholder until it is known.
+        pixels: likewise, but equal for all duplicates of an image.
         warnings: one sentence each.
     """
 
     names: tuple[str, ...]
-    pictures: list[Picture]
+    records: list[ImageRecord]
     is_test: list[bool]
     matches: Matches
     origin: str
@@ -74,31 +74,31 @@ class Parts:
     pixels: list[str]
     warnings: list[str] = field(default_factory=list)
 
-    def of(self, is_test: bool) -> list[Picture]:
-        """The pictures of one part."""
-        return [picture for picture, its in zip(self.pictures, self.is_test, strict=True) if its == is_test]
+    def of(self, is_test: bool) -> list[ImageRecord]:
+        """Return the samples of one part."""
+        return [record for record, its in zip(self.records, self.is_test, strict=True) if its == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
-        """A number for each image of one part; equal for those of one patient or file, and for copies."""
+        """Return a group number for each image of one part, shared within a patient or file, and by duplicates."""
         numbers: dict[bytes, int] = {}
         samples = zip(self.joined(self.of_patients) if joins_copies else self.of_patients, self.is_test, strict=True)
         return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
 
     @property
     def of_patients(self) -> list[bytes]:
-        """A name for each image: its patient's, or else its file's."""
-        samples = zip(self.patients, self.pictures, strict=True)
-        return [b"\0" + normal(patient) if patient else picture.file.key for patient, picture in samples]
+        """Each image's group name: its patient, or else its file."""
+        samples = zip(self.patients, self.records, strict=True)
+        return [b"\0" + normal(patient) if patient else record.file.key for patient, record in samples]
 
     def joined(self, groups: Sequence[bytes]) -> list[bytes]:
-        """The groups of the images, of which those with copies of one image are one."""
+        """Merge the groups that contain duplicates of the same image."""
         return overlap.joined(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
 
-    def without(self, is_left_out: Sequence[bool]) -> Parts:
-        """The other samples."""
+    def without(self, is_left_out: Sequence[bool]) -> AssignedSamples:
+        """Return a copy without the marked samples."""
         return replace(
             self,
-            pictures=overlap.others(self.pictures, is_left_out),
+            records=overlap.others(self.records, is_left_out),
             is_test=overlap.others(self.is_test, is_left_out),
             matches=self.matches._replace(entries=overlap.others(self.matches.entries, is_left_out)),
             patients=overlap.others(self.patients, is_left_out),
@@ -107,45 +107,47 @@ class Parts:
         )
 
 
-class Labelled(NamedTuple):
-    """The files of a folder that are of a class.
+class LabelledFiles(NamedTuple):
+    """The files of a folder that belong to a class.
 
     Attributes:
-        pictures: one for each file, by label and name.
+        records: one per file, sorted by label and name.
         is_test: by the path of each file; None where the data names no test part.
-        valid: the files of the data's own validation part, which are not among `pictures`.
+        valid: the files of the data's own validation part, which are not among `records`.
     """
 
     names: tuple[str, ...]
-    pictures: list[Picture]
+    records: list[ImageRecord]
     is_test: dict[str, bool] | None
     warnings: list[str]
-    valid: Sequence[Picture] = ()
+    valid: Sequence[ImageRecord] = ()
 
 
-def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
-    """Map the folders, or the labels of a list, onto the classes. Raises DataError: no image is of a class."""
+def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
+    """Map the folders, or a list's labels, to the classes. Raises DataError if no image maps to a class."""
     folders = [*((one, False) for one in layout.classes), *((one, True) for one in layout.tested or ())]
     if data.is_external:
         folders += [(one, False) for one in layout.validated]
     counts: Counter[str] = Counter()
     for folder, _ in folders:
-        counts[shown(folder.name)] += len(folder.pictures())
+        counts[shown(folder.name)] += len(folder.all_images())
     classes = class_map(data, counts, by_value=layout.rules == Rules.CURRENT)
 
-    pictures: list[Picture] = []
+    records: list[ImageRecord] = []
     is_test: dict[str, bool] = {}
     for folder, is_tested in folders:
-        name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
+        name = shown(folder.name)
+        files = folder.all_images()
+        prefix = normal(f"{folder.path}/")
         if name in classes.reasons:
             left_out.add(classes.reasons[name], *(file.path for file in files))
             continue
-        pictures += [Picture(file, file.key.removeprefix(prefix), classes.numbers[name]) for file in files]
+        records += [ImageRecord(file, file.key.removeprefix(prefix), classes.numbers[name]) for file in files]
         is_test |= {file.path: is_tested for file in files}
-    pictures.sort(key=lambda picture: (picture.label, picture.file.key))
+    records.sort(key=lambda record: (record.label, record.file.key))
 
     if data.is_external:
-        return Labelled(classes.classes, pictures, dict.fromkeys(is_test, False), classes.warnings)
+        return LabelledFiles(classes.classes, records, dict.fromkeys(is_test, False), classes.warnings)
 
     valid = _validated(layout, classes.classes, data, left_out)
     has_test = layout.tested is not None
@@ -157,61 +159,64 @@ def label(layout: Layout, data: Data, left_out: LeftOut) -> Labelled:
             elif path in column or not has_test:
                 left_out.add(NO_PART, *([] if path in column else [path]))
                 del is_test[path]
-        valid += [one for one in pictures if one.file.path in column and one.file.path not in is_test]
-        pictures = [picture for picture in pictures if picture.file.path in is_test]
+        valid += [one for one in records if one.file.path in column and one.file.path not in is_test]
+        records = [record for record in records if record.file.path in is_test]
         has_test = any(is_test.values())
-    return Labelled(classes.classes, pictures, is_test if has_test else None, classes.warnings, valid)
+    return LabelledFiles(classes.classes, records, is_test if has_test else None, classes.warnings, valid)
 
 
-def _validated(layout: Layout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[Picture]:
-    """The files of the validation folder. They add no class, so that the networks are the same without them."""
+def _validated(layout: FolderLayout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[ImageRecord]:
+    """Return the files of the validation folder. They add no class, so they cannot change the networks."""
     valid = []
     for folder in layout.validated:
-        name, files, prefix = shown(folder.name), folder.pictures(), normal(f"{folder.path}/")
+        name = shown(folder.name)
+        files = folder.all_images()
+        prefix = normal(f"{folder.path}/")
         number = class_among(names, name, data)
         if number is None:
             left_out.add(OTHER_CLASS, *(file.path for file in files))
         else:
-            valid += [Picture(file, file.key.removeprefix(prefix), number) for file in files]
-    return sorted(valid, key=lambda picture: (picture.label, picture.file.key))
+            valid += [ImageRecord(file, file.key.removeprefix(prefix), number) for file in files]
+    return sorted(valid, key=lambda record: (record.label, record.file.key))
 
 
 @dataclass(frozen=True)
 class Divider:
-    """Gives each sample its part.
+    """Assigns each sample to a part.
 
     Attributes:
-        earlier: its samples keep their part.
+        earlier: a history whose samples keep their parts.
         is_resumed: whether `earlier` is the run's own history.
-        inherited: the contents on which the initial weights have trained.
+        inherited: the digests of the samples that the initial weights were trained on.
     """
 
-    labelled: Labelled
-    layout: Layout
+    labelled: LabelledFiles
+    layout: FolderLayout
     patients: Patients
     data: Data
     earlier: History | None
     is_resumed: bool
     inherited: frozenset[str]
 
-    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
-        """The training and test parts.
+    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> AssignedSamples:
+        """Split the samples into the training and test parts.
 
         Args:
-            facts: of all DICOM and NIfTI files; with a history, of all files. Copies are found among these only.
+            facts: the metadata of all DICOM and NIfTI files or, with a history, of all files. Duplicates are found only
+                among these.
 
         Raises:
             DataError: `data.group_by` leaves no test images.
         """
-        parts = self._undivided(self.labelled.pictures, facts, left_out)
+        parts = self._undivided(self.labelled.records, facts, left_out)
         parts.warnings += self.labelled.warnings
         if self.earlier is not None:
-            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.pictures], parts.contents)
+            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.records], parts.contents)
 
         if (is_test := self.labelled.is_test) is None:
             self._hold_out(parts)
         else:
-            given = [is_test[picture.file.path] for picture in parts.pictures]
+            given = [is_test[record.file.path] for record in parts.records]
             parts.is_test, warnings = overlap.after_warm_start(
                 given, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
             )
@@ -222,87 +227,91 @@ class Divider:
         parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
 
         parts.warnings += self._seen(parts, parts.is_test, parts, "test")
-        named = self.patients.named([picture.file for picture in parts.pictures], facts)
+        named = self.patients.named([record.file for record in parts.records], facts)
         parts.warnings += overlap.of_patients(parts.patients, parts.is_test) or overlap.of_patients(
             named, parts.is_test
         )
         if any(parts.patients) and not all(parts.patients):
             count = parts.patients.count("")
-            parts.warnings.append(f"{count:,} images name no patient; each counts as a patient of its own")
+            parts.warnings.append(f"{count:,} images have no patient, so each counts as a separate patient")
         return parts
 
     def validation_part(
-        self, files: Sequence[Picture], facts: Mapping[File, Facts], parts: Parts, left_out: LeftOut
-    ) -> Parts:
-        """The frames of the data's own validation part, as samples without a test part."""
+        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], parts: AssignedSamples, left_out: LeftOut
+    ) -> AssignedSamples:
+        """Return the frames of the data's own validation part, none of which is marked as a test sample."""
         valid = self._undivided(files, facts, left_out)
         valid = _without_copies(
-            valid, [True] * len(valid.pictures), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
+            valid, [True] * len(valid.records), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
         )
-        valid.warnings += self._seen(valid, [True] * len(valid.pictures), parts, "validation")
+        valid.warnings += self._seen(valid, [True] * len(valid.records), parts, "validation")
         for name, is_test in (("training", False), ("test", True)):
             others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
             if shared := sum(patient in others for patient in valid.patients):
                 valid.warnings.append(
-                    f"{shared:,} of {len(valid.pictures):,} validation images are of patients who have {name} images "
-                    "too; give each patient one part"
+                    f"{shared:,} of {len(valid.records):,} validation images are from patients who also have {name} "
+                    "images; keep each patient in one part"
                 )
         return valid
 
-    def _inherited_pixels(self, parts: Parts) -> set[str]:
+    def _inherited_pixels(self, parts: AssignedSamples) -> set[str]:
         inherited = self._inherited(parts)
         return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in inherited}
 
-    def _inherited(self, parts: Parts) -> frozenset[str]:
-        """`inherited`, and the contents of these samples that have the same pixels."""
+    def _inherited(self, parts: AssignedSamples) -> frozenset[str]:
+        """Return `inherited`, plus the digests of the samples whose pixels match an inherited one."""
         samples = zip(parts.contents, parts.pixels, strict=True)
         return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
 
-    def _seen(self, samples: Parts, is_measured: Sequence[bool], parts: Parts, name: str) -> list[str]:
-        """The warnings about measured samples that this run, or its initial weights, train on."""
+    def _seen(
+        self, samples: AssignedSamples, is_measured: Sequence[bool], parts: AssignedSamples, name: str
+    ) -> list[str]:
+        """Warn of evaluated samples that this run, or its initial weights, train on."""
         measured = list(itertools.compress(samples.pixels, is_measured))
         trained = overlap.trained(parts.pixels, parts.is_test)
         return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
 
-    def _undivided(self, files: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> Parts:
-        pictures = _frames(files, facts, left_out)
-        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in pictures]
-        of_files = [facts[one.file].pixels if one.file in facts else "" for one in pictures]
-        return Parts(
+    def _undivided(
+        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut
+    ) -> AssignedSamples:
+        records = _frames(files, facts, left_out)
+        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in records]
+        of_files = [facts[one.file].pixels if one.file in facts else "" for one in records]
+        return AssignedSamples(
             names=self.labelled.names,
-            pictures=pictures,
-            is_test=[False] * len(pictures),
-            matches=Matches([None] * len(pictures)),
+            records=records,
+            is_test=[False] * len(records),
+            matches=Matches([None] * len(records)),
             origin=self.layout.origin,
-            patients=self.patients.of([picture.file for picture in pictures], facts),
+            patients=self.patients.of([record.file for record in records], facts),
             contents=contents,
             pixels=[
                 f"{digest}.{one.frame}" if digest else content
-                for one, digest, content in zip(pictures, of_files, contents, strict=True)
+                for one, digest, content in zip(records, of_files, contents, strict=True)
             ],
         )
 
-    def _hold_out(self, parts: Parts) -> None:
-        """Hold out whole patients; whole files where that leaves no test image, and else single slices."""
+    def _hold_out(self, parts: AssignedSamples) -> None:
+        """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
         if self.data.is_private:
             parts.is_test = independently(parts.of_patients)
             parts.origin += "; about a tenth of the patients, or files, is held out for testing"
             return
 
         is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
-        labels = [picture.label for picture in parts.pictures]
+        labels = [record.label for record in parts.records]
         fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)
-        files = [picture.file.key for picture in parts.pictures]
+        files = [record.file.key for record in parts.records]
         units = [("patient", parts.of_patients)] if any(parts.patients) else []
-        units += [("file", files), ("slice", [picture.key for picture in parts.pictures])]
+        units += [("file", files), ("slice", [record.key for record in parts.records])]
         if self.layout.rules == Rules.CURRENT and len(set(parts.pixels)) < len(parts.pixels):
             units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
 
         for unit, groups in units:
             if unit != "patient" and any(parts.patients) and self.data.group_by is not None:
                 raise DataError(
-                    "data.group_by: no patient can be held out for testing, because no class has a second one; add "
-                    "patients, or set data.group_by: none"
+                    "data.group_by: no patient can be held out for testing, because no class has a second patient; "
+                    "add patients, or set data.group_by: none"
                 )
             parts.is_test = hold_out(labels, groups, fixed, _LEAST_AT_A_SITE if is_site else 0)
             if any(parts.is_test):
@@ -321,36 +330,39 @@ class Divider:
             parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
-def content_of(picture: Picture, facts: Mapping[File, Facts]) -> str:
+def content_of(record: ImageRecord, facts: Mapping[File, Facts]) -> str:
     """A digest of a sample's content."""
-    return facts[picture.file].digest + (f".{picture.frame}" if picture.frame else "")
+    return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 
-def _frames(pictures: Sequence[Picture], facts: Mapping[File, Facts], left_out: LeftOut) -> list[Picture]:
-    """One picture for each frame or slice."""
+def _frames(records: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut) -> list[ImageRecord]:
+    """Expand each file into one sample per frame or slice."""
     frames = []
-    for picture in pictures:
-        known = facts.get(picture.file)
+    for record in records:
+        known = facts.get(record.file)
         if known is None or (known.frames == 1 and not known.blank):
-            frames.append(picture)
+            frames.append(record)
             continue
         left_out.add(
-            BLANK if known.frames else NO_IMAGE, *[picture.file.path] * (len(known.blank) if known.frames else 1)
+            BLANK if known.frames else NO_IMAGE, *[record.file.path] * (len(known.blank) if known.frames else 1)
         )
-        frames += [picture._replace(frame=number) for number in range(known.frames) if number not in known.blank]
+        frames += [record._replace(frame=number) for number in range(known.frames) if number not in known.blank]
     return frames
 
 
-def _without_copies(parts: Parts, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut) -> Parts:
+def _without_copies(
+    parts: AssignedSamples, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut
+) -> AssignedSamples:
     are_copies = overlap.copies(parts.pixels, is_measured, used)
-    paths = [picture.file.path for picture, is_copy in zip(parts.pictures, are_copies, strict=True) if is_copy]
+    paths = [record.file.path for record, is_copy in zip(parts.records, are_copies, strict=True) if is_copy]
     parts.warnings += overlap.leave_out(paths, left_out)
     return parts.without(are_copies)
 
 
-def _top_up(parts: Parts, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
-    """Give a site with too few test images the only image of a class; other sites train on that class."""
-    frames, copies = Counter(files), Counter(parts.pixels)
+def _top_up(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
+    """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
+    frames = Counter(files)
+    copies = Counter(parts.pixels)
     wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):
         if sum(parts.is_test) >= wanted:

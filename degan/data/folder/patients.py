@@ -1,6 +1,6 @@
-"""The patient of each image: what `data.group_by` names; else a list's column, DICOM's PatientID, or BIDS's subject.
+"""Determines each image's patient: from `data.group_by`, a list's column, DICOM's PatientID, or the BIDS subject.
 
-Without the setting, an ID that all images share names no patient, and a guessed column must have a patient's values.
+Without the setting, an ID that all images share is ignored, and a guessed column must have plausible patient IDs.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from degan.data.folder import dicom, nifti, released_rules, tables
 from degan.data.folder.check import Facts
-from degan.data.folder.label_lists import Column, named_use
-from degan.data.folder.layout import Layout, as_one_class
+from degan.data.folder.label_lists import ListColumn, named_use
+from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import File
 from degan.data.guesses import LEAST_PATIENTS, Guesses, line, name_repeating
 from degan.data.history import Rules
@@ -18,56 +18,65 @@ from degan.data.names import few, shown
 from degan.errors import DataError
 from degan.settings.schema.data import FOLDER, NONE, Data
 
-# What anonymisers write in the place of an ID; it counts as an empty one.
+# Placeholders that anonymisers write instead of an ID, which count as empty.
 _NO_ID = ("anonymous", "anonymized", "anonymised", "anon", "unknown")
 _HASHES_OF_NO_ID = {dicom.identifier(spell(word)) for word in _NO_ID for spell in (str.lower, str.title, str.upper)}
 
 
 def with_folders(
-    layout: Layout, data: Data, look_at: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
-) -> Layout:
-    """The layout as one class if its folders are patients, and else as it is.
+    layout: FolderLayout, data: Data, scan: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
+) -> FolderLayout:
+    """Merge the layout into one class if its folders are patients; otherwise return it unchanged.
 
     Raises:
-        UsageError: they are patients, and the list that would give the labels is unclear.
+        UsageError: the folders are patients, and the label list is ambiguous.
     """
     if layout.tested is not None or data.label_column is not None or layout.lists.labels:
         return layout
-    if not released_rules.are_patients(layout.classes, look_at):
+    if not released_rules.are_patients(layout.classes, scan):
         return layout
 
-    # A declared class is no patient, nor is a folder of several patients, such as grade_1 with the patient 1.
+    # A declared class is not a patient, nor is a folder with several patients, such as grade_1 with patient 1.
     if layout.rules == Rules.CURRENT:
         if {*data.class_names, *map(str, data.label_map)}.intersection(layout.names):
             return layout
         for folder in layout.classes:
-            if len({facts.identifiers[0] for facts in look_at(folder.pictures()).values() if facts.identifiers}) > 1:
+            if len({facts.identifiers[0] for facts in scan(folder.all_images()).values() if facts.identifiers}) > 1:
                 return layout
         if layout.lists.unclear:
             raise layout.lists.unclear[0].error
 
-    guess = f"the folders {few(layout.names)} are taken for patients, so all images are one class"
+    guess = f"the folders {few(layout.names)} are assumed to be patients, so all images are one class"
     guesses.note(guess, "label_column", NONE, f"if they are classes, write {line('label_column', FOLDER)}")
     return as_one_class(layout)
 
 
 class Patients:
-    """Decides once what names the patients of a folder.
+    """Chooses the source of a folder's patient IDs, once.
 
     Args:
-        labels: of the files of the training and test parts.
-        facts: of those that are DICOM.
+        labels: the labels of the training and test files.
+        facts: the metadata of the DICOM files among them.
 
     Raises:
         DataError: `data.group_by` names nothing that the images have.
     """
 
     def __init__(
-        self, labels: Mapping[File, int], layout: Layout, facts: Mapping[File, Facts], data: Data, guesses: Guesses
+        self,
+        labels: Mapping[File, int],
+        layout: FolderLayout,
+        facts: Mapping[File, Facts],
+        data: Data,
+        guesses: Guesses,
     ) -> None:
-        self._layout, self._group_by, self._guesses = layout, data.group_by, guesses
-        self._files, self._facts = list(labels), facts
-        name, keywords = tables.plain(data.group_by or "patient"), list(map(tables.plain, dicom.IDENTIFIERS))
+        self._layout = layout
+        self._group_by = data.group_by
+        self._guesses = guesses
+        self._files = list(labels)
+        self._facts = facts
+        name = tables.plain(data.group_by or "patient")
+        keywords = list(map(tables.plain, dicom.IDENTIFIERS))
         self._field = keywords.index(name) if name in keywords else 0 if name in released_rules.PATIENTS else None
         self._listed = dict(layout.lists.patients)
         self._empty = {""}
@@ -80,8 +89,8 @@ class Patients:
         patients = self.of(self._files, facts)
         if data.group_by is not None and not any(patients):
             raise next(iter(layout.lists.errors), None) or DataError(
-                f"data.group_by: no label list has a column {data.group_by!r}, and no DICOM header such a field; name "
-                "your column, or set it to folder (one folder for each patient) or none"
+                f"data.group_by: {data.group_by!r} is neither a column of a label list nor a DICOM field of the "
+                "images; set it to your column, to folder (one folder for each patient), or to none"
             )
 
         known = list(filter(None, patients))
@@ -101,7 +110,7 @@ class Patients:
         return [self._listed.get(file.path) or self._in_file(file, facts) for file in files]
 
     def named(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
-        """The patient by a list's standard column or by PatientID, which another `data.group_by` may have split."""
+        """Return the patients from a standard column or PatientID, which a different `data.group_by` may split."""
         listed = self._listed if self._group_by in (FOLDER, NONE) else {}
         ids = [
             listed.get(file.path) or (facts[file].identifiers[0] if file in facts and facts[file].identifiers else "")
@@ -112,7 +121,7 @@ class Patients:
 
     def _in_file(self, file: File, facts: Mapping[File, Facts]) -> str:
         if self._field is not None and file in facts and (identifiers := facts[file].identifiers):
-            # An anonymiser may empty the patient's ID, and keeps the images of a study together.
+            # An anonymiser may blank the patient ID but keep the study and series IDs.
             return next((one for one in identifiers[self._field :] if one not in self._empty), "")
         return nifti.subject(file.path) if self._field == 0 else ""
 
@@ -138,9 +147,10 @@ class Patients:
                 f"patient; with {line('group_by', 'PatientID')} they are all one"
             )
 
-    def _take(self, column: Column) -> bool:
-        """Use a column whose title is like a patient's, unless the data contradicts that; returns whether."""
-        values, title = set(column.values.values()), f"the column {shown(column.title)} of {shown(column.path)}"
+    def _take(self, column: ListColumn) -> bool:
+        """Use a column titled like a patient ID unless the data contradicts that, and return whether it is used."""
+        values = set(column.values.values())
+        title = f"the column {shown(column.title)} of {shown(column.path)}"
         if_it_is = f"if it names the patients, write {line('group_by', column.title)}"
         in_files = {self._in_file(file, self._facts) for file in self._files if file.path in column.values}
         has_own = bool(in_files) and "" not in in_files
@@ -149,16 +159,16 @@ class Patients:
         if self._group_by is not None and has_own:
             return False
         if self._group_by is None and len(values) < (LEAST_PATIENTS if are_words else 3):
-            guess = f"{title} is not taken for the patient, because it has only the values {few(sorted(values))}"
+            guess = f"{title} is not used as the patient ID, because it has only the values {few(sorted(values))}"
             self._guesses.note(guess, "group_by", self._key_of_files() if has_own else NONE, if_it_is)
             return False
         if has_own and 1 < len(in_files) < len(values):
-            guess = f"{title} is not taken for the patient, because the files themselves name fewer patients"
+            guess = f"{title} is not used as the patient ID, because the files themselves name fewer patients"
             self._guesses.note(guess, "group_by", self._key_of_files(), if_it_is)
             return False
 
         otherwise = f"if not, name another, or write {line('group_by', NONE)}"
-        self._guesses.note(f"{title} is taken for the patient", "group_by", column.title, otherwise)
+        self._guesses.note(f"{title} is assumed to be the patient ID", "group_by", column.title, otherwise)
         self._listed = column.values | self._listed
         self._layout.lists.used[column.path].append(named_use("patients", column))
         return True

@@ -1,4 +1,4 @@
-"""The rules by which degan guesses what no setting says. They are frozen: stored runs are read by them.
+"""The rules by which degan guesses what the settings do not say. They are frozen, because stored runs depend on them.
 
 | guess | setting that replaces it |
 | --- | --- |
@@ -7,7 +7,7 @@
 | the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
 | whether the folders are patients, or the classes of a list | `data.label_column` |
 
-Add no rule and no word here. The callers warn of each guess, and for a new run drop one that the data contradicts.
+Do not add rules or words here. The callers warn of each guess and, for a new run, drop one that the data contradicts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from degan.data.folder import dicom, nifti
 from degan.data.folder.check import Facts
-from degan.data.folder.tables import Table, plain
+from degan.data.folder.tables import LabelTable, plain
 from degan.data.folder.tree import DICOM, File, Folder, names_a_file, stem_of
 from degan.data.names import shown
 
@@ -36,8 +36,8 @@ _ROLES = {
 }
 # trainA is "train" and "A".
 BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Za-z])(?=\d)")
-# A name that could mean a part: a word for a part, or a long one at the end of a word, as in xtrain. A strain and a
-# contest match too, so only siblings of both kinds are doubtful.
+# Names that could mean a part: a word for a part, or a long one as a suffix, as in xtrain. "strain" and "contest" match
+# too, so only siblings that match both patterns are ambiguous.
 TRAINS, TESTS = (
     re.compile(rf"(?:(?<![^\W\d_])(?:{words})|{long})(?![^\W\d_])")
     for words, long in (
@@ -49,7 +49,7 @@ _PART_OF = {word: role for role, words in WORDS.items() for word in words.split(
 
 
 def role(name: str) -> str | None:
-    """The part that a folder of this name holds by custom: "train", "test", "valid" or None."""
+    """Return the part that a folder name conventionally means: "train", "test", "valid" or None."""
     return next((role for role, words in _ROLES.items() if words.fullmatch(name.strip().casefold())), None)
 
 
@@ -87,19 +87,20 @@ _LOOKED_AT = 3
 
 
 def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], bool | None]) -> Iterator[File]:
-    """The masks below a folder.
+    """Yield the masks below a folder.
 
         3.png, 3_mask.png           also mask_3.png, 3_mask_1.png, 3-seg.png, 3_gt.png; 3_t1.nii.gz, 3_seg.nii.gz
         images/3.png, masks/3.png   also labels/, annotations/, imagesTr/ and labelsTr/
 
-    Such a file is a mask only if its image is there. Where names only hint at masks (3_lesion.png, SegmentationClass/
-    beside JPEGImages/), the masks must be flat, and the images beside them not.
+    Such a file is a mask only if its image exists. If the names only hint at masks (3_lesion.png, or SegmentationClass/
+    next to JPEGImages/), the masks must be flat and the other images must not be.
 
     Args:
-        labels: those that the user has declared; a folder of such a name is a class.
-        is_flat: whether an image has only a few values; None where it cannot be read.
+        labels: the declared labels; a folder with such a name is a class.
+        is_flat: returns whether an image has only a few distinct values, or None if it is unreadable.
     """
-    files, folders = folder.files, list(folder.folders)
+    files = folder.files
+    folders = list(folder.folders)
     if any(map(_is_named_mask, files)):
         names = {name for file in files if not _is_named_mask(file) for name in _names(file)}
         named = {file for file in files if _is_named_mask(file) and _core(file) in names}
@@ -108,10 +109,10 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
     if candidates := [inner for inner in folders if _OF_MASKS.fullmatch(inner.name) and inner.name not in labels]:
         beside = [inner for inner in folders if _OF_IMAGES.fullmatch(inner.name) and inner not in candidates]
-        names = {name for file in replace(folder, files=files, folders=beside).pictures() for name in _names(file)}
+        names = {name for file in replace(folder, files=files, folders=beside).all_images() for name in _names(file)}
         for inner in candidates:
-            if 2 * sum(_core(file) in names for file in inner.pictures()) > len(inner.pictures()):
-                yield from inner.pictures()
+            if 2 * sum(_core(file) in names for file in inner.all_images()) > len(inner.all_images()):
+                yield from inner.all_images()
                 folders.remove(inner)
 
     def are_masks(hinted: list[File], images: list[File]) -> bool:
@@ -125,10 +126,10 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
     if candidates := [inner for inner in folders if HINT.search(inner.name.casefold()) and inner.name not in labels]:
         beside = [inner for inner in folders if not HINT.search(inner.name.casefold())]
-        images = replace(folder, files=files, folders=beside).pictures()
+        images = replace(folder, files=files, folders=beside).all_images()
         for inner in candidates:
-            if are_masks(inner.pictures(), images):
-                yield from inner.pictures()
+            if are_masks(inner.all_images(), images):
+                yield from inner.all_images()
                 folders.remove(inner)
 
     for inner in folders:
@@ -136,7 +137,7 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
 
 
 def spread(files: list[File]) -> list[File]:
-    """The few files whose pixels stand for all of these."""
+    """Return a few evenly spaced files as representatives of all."""
     return files[:: -(-len(files) // _LOOKED_AT)]
 
 
@@ -160,7 +161,7 @@ def _names(image: File) -> tuple[str, str]:
 
 # --- columns --------------------------------------------------------------------------------------
 
-# The titles of columns as `plain` gives them, the most certain first.
+# Column titles as normalised by `plain`, the most reliable first.
 FILES = ("filename", "filepath", "imagepath", "imagename", "imageid", "file", "image", "path", "id", "name")
 LABELS = ("label", "labels", "classname", "class", "category", "target")
 DIAGNOSES = ("diagnosis", "dx", "finding", "findings", "findinglabels")
@@ -175,7 +176,7 @@ PATIENTS = (
 SPLITS = ("split", "datasplit", "traintest", "traintestsplit", "partition")
 # These are the split only if their values are the names of parts.
 MAYBE_SPLITS = ("set", "subset", "dataset", "datasets", "part", "phase", "usage", "fold")
-# Columns of yes and no, with the part that each answer means.
+# Boolean columns, with the parts that true and false mean.
 FLAGS = {
     **dict.fromkeys(("istrain", "istraining"), ("train", "test")),
     **dict.fromkeys(("istest", "istesting"), ("test", "train")),
@@ -188,7 +189,7 @@ TITLES = {*FILES, *LABELS, *DIAGNOSES, *PATIENTS, *SPLITS}
 YES, NO = ("1", "true", "yes"), ("0", "false", "no")
 
 
-def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
+def file_columns(table: LabelTable, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
     """The columns that may name the images, or their folders; the first is taken.
 
     Args:
@@ -199,7 +200,7 @@ def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[i
     others = [column for column, title in enumerate(table.titles) if title and column not in (*usual, *labels)]
     found = [column for column in usual if matches(column)]
 
-    # A number may be a file's name by chance, so a column with suffixes goes first.
+    # A number may match a file name by chance, so prefer a column with suffixes.
     def has_suffix(column: int) -> bool:
         return names_a_file(min(table.values(column)))
 
@@ -209,8 +210,8 @@ def file_columns(table: Table, matches: Callable[[int], int], labels: Sequence[i
     return sorted(found, key=lambda column: (has_suffix(column), matches(column)), reverse=True)
 
 
-def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -> list[int]:
-    """The columns that may hold the labels; with more than one the list is unclear.
+def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bool) -> list[int]:
+    """Return the columns that may hold the labels. More than one means that the list is ambiguous.
 
     Args:
         taken: the columns of the files, the patients and the parts.
@@ -221,13 +222,13 @@ def label_columns(table: Table, taken: Sequence[int | None], has_labels: bool) -
         known = (*taken, *table.named((*_CAPTIONS, *FILES, *PATIENTS)))
         columns = [one for one, title in enumerate(table.titles) if title and one not in known and table.values(one)]
 
-    # A name beside its number says the same twice.
+    # A class name next to its number is the same label twice.
     together = {tuple(row[column] for column in columns) for row in table.rows}
     is_same = all(len({one[place] for one in together}) == len(together) for place in range(len(columns)))
     return columns[:1] if columns and is_same and plain(table.titles[columns[0]]) in LABELS else columns
 
 
-def part_column(table: Table, labels: int | None) -> int | None:
+def part_column(table: LabelTable, labels: int | None) -> int | None:
     """The column of the split: by its title, or else by its values. `labels` is the column that the user has named."""
 
     def roles(column: int) -> set[str | None]:
@@ -239,7 +240,7 @@ def part_column(table: Table, labels: int | None) -> int | None:
         one
         for one in table.named(list(FLAGS))
         if all(value.casefold() in (*YES, *NO) for value in table.values(one))
-        # Elsewhere than in fastai's lists, is_valid is a check of quality, which most images pass.
+        # Outside fastai's lists, is_valid is a quality flag, which is true for most images.
         and not (
             FLAGS[plain(table.titles[one])][0] == "valid"
             and 2 * sum(row[one].casefold() in YES for row in table.rows) > len(table.rows)
@@ -255,8 +256,8 @@ def part_column(table: Table, labels: int | None) -> int | None:
 
 
 def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
-    """Whether the classes of a list are the sub-folders, by their names or by numbers; these then keep their names."""
-    folders = {frozenset(inner.pictures()): inner.name for inner in folder.filled if len(classes) > 1}
+    """Whether a list's classes merely repeat the sub-folders, by name or number. The folder names are then kept."""
+    folders = {frozenset(inner.all_images()): inner.name for inner in folder.filled if len(classes) > 1}
     names = [folders.get(frozenset(each.files)) for each in classes]
     return len(folders) == len(classes) and all(
         name is not None and (each.name == name or each.name.isdecimal() and not re.search(r"\d", name))
@@ -264,16 +265,16 @@ def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     )
 
 
-def are_patients(folders: Sequence[Folder], look_at: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
+def are_patients(folders: Sequence[Folder], scan: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
     """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
-    if all(nifti.subject(file.path) == one.name for one in folders for file in one.pictures()):
+    if all(nifti.subject(file.path) == one.name for one in folders for file in one.all_images()):
         return True
-    if not all(file.reader == DICOM for one in folders for file in one.pictures()):
+    if not all(file.reader == DICOM for one in folders for file in one.all_images()):
         return False
-    facts = look_at([file for one in folders for file in one.pictures()])
-    for one in filter(lambda one: one.has_pictures, folders):
+    facts = scan([file for one in folders for file in one.all_images()])
+    for one in filter(lambda one: one.has_images, folders):
         words = {dicom.identifier(word) for word in (one.name, *re.split(r"[\s_^]+", one.name))} - {""}
-        images = [file for file in one.pictures() if facts[file].identifiers]
+        images = [file for file in one.all_images() if facts[file].identifiers]
         if any(facts[file].identifiers[0] in words for file in images):
             continue
         name = _words(dicom.family_name(one.root / images[0].path)) if images else set()
