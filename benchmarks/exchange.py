@@ -49,8 +49,8 @@ from peers.codecs.exact import RAW_BYTES
 from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.session.meet import Rendezvous
-from peers.types import Entry, Slice
+from peers.session.rendezvous import Rendezvous
+from peers.types import Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.wire.assembler import Assembler
@@ -87,7 +87,7 @@ def off_the_wire_s(codec: str, values: int, rounds: int = 11) -> float:
         # Until Redis has answered, all of it is kept, so that each payload has memory of its own.
         leaving = list(rule.encode(rule.offer(round, everything, gradient), {}))
         for number, (header, payload) in enumerate(said, 1):
-            message = assembler.feed(Entry(1, "incarnation", number, True, header, payload))
+            message = assembler.feed(StreamEntry(1, "incarnation", number, True, header, payload))
         message.round = round
         rule.collect(round, gradient, [message], 1)
         leaving.clear()

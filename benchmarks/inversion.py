@@ -30,7 +30,7 @@ import config
 from benchmarks.table import finish, show
 from degan.models import classifiers
 from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.makers import Inverter, Scale
+from degan.research.one_shot.makers import ImageNormalisation, Inverter
 from degan.research.one_shot.teachers import Teacher
 from degan.training.build import build
 from degan.training.device import pick_device
@@ -103,7 +103,7 @@ def measure(path: Path, most_s: float, turns: int) -> tuple[dict[str, object], d
     limit()
     updates = max(1, min(settings.mode.by.recipe.updates, int(most_s / seconds(limit, device))))
     mode = config.load(path, ["mode.by.kind=inversion", "mode.by.keep=last", f"mode.by.updates={updates}"]).mode
-    inverter = Inverter(mode, [teacher], Scale([bundle], device), shape, settings.seed)
+    inverter = Inverter(mode, [teacher], ImageNormalisation([bundle], device), shape, settings.seed)
     times = in_turns(
         [
             # Without the look at the finished batch, which comes once in hundreds of updates.

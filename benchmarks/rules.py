@@ -25,7 +25,7 @@ from degan.training.codecs import build_codec
 from peers.exchange.exchange import make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.types import Received
+from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import RULES, norm
@@ -65,7 +65,7 @@ class Worker:
             values = self._buffers.take(part.size)
             values[:] = change[: part.size]
             items.append(
-                Received(
+                PeerMessage(
                     *("part", peer, "a", self._round, part, values),
                     extras=dict(leaving.extras),
                     norm=norm(values),

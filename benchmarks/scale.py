@@ -111,7 +111,7 @@ def visit(folder: Path, is_list: bool) -> None:
 
     from launch.dashboard import run_cache, server
 
-    runs = run_cache.Shelf([folder])
+    runs = run_cache.RunCache([folder])
     if is_list:
         runs.read_rows()
     client = TestClient(server.build(runs))

@@ -68,7 +68,7 @@ def worker(options: argparse.Namespace) -> None:
     from peers.bus.redis.bus import RedisBus
     from peers.exchange.exchange import Exchange
     from peers.exchange.options import Options
-    from peers.session.meet import Rendezvous
+    from peers.session.rendezvous import Rendezvous
     from peers.vectors.graph import build
     from tests.support.fleets import make_layout
 

@@ -10,7 +10,7 @@ import sys
 from typing import Any
 
 from degan.utils.import_names import HOME as HOME
-from degan.utils.import_names import give_way
+from degan.utils.import_names import avoid_name_clashes
 
 __all__ = [
     "Run",
@@ -52,7 +52,7 @@ def __getattr__(name: str) -> Any:
             raise errors.UsageError(errors.NEEDS_POSIX)
         return getattr(errors, name)
     # The user may have changed the folder or `sys.path` since the import.
-    give_way()
+    avoid_name_clashes()
     return getattr(importlib.import_module(_HOMES.get(name, "degan.api")), name)
 
 
@@ -61,4 +61,4 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-give_way()
+avoid_name_clashes()

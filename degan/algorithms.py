@@ -37,14 +37,16 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
-from types import FrameType
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, overload
 
 import numpy as np
 
 from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Seconds, Weight
 from degan.utils.integer_vectors import packed, unpacked
+
+if TYPE_CHECKING:
+    from degan.runtime.driver import Driver
+    from degan.runtime.training import Training
 
 __all__ = [
     "Algorithm",
@@ -179,43 +181,6 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         self._mean = lambda name: means[name].copy()
 
 
-class _Training(Protocol):
-    """This worker's networks and data; `degan.runtime.training.Training`, which this file cannot import."""
-
-    size: int
-    samples: int
-    sample_shape: tuple[int, ...]
-
-    @property
-    def networks(self) -> list[str]: ...
-    @property
-    def layers(self) -> dict[str, Layer]: ...
-    @property
-    def lr(self) -> float: ...
-    def model(self, reader: FrameType | None = None) -> np.ndarray: ...
-    def load_model(self, values: np.ndarray) -> None: ...
-    def network(self, name: str, reader: FrameType | None = None) -> np.ndarray: ...
-    def load(self, name: str, values: np.ndarray) -> None: ...
-    def data(self, batches: int) -> Iterable[Any]: ...
-    def train(self, correct: Correct | None, on_device: bool = False) -> int: ...
-    def to_device(self, values: np.ndarray) -> Any: ...
-    def to_host(self, values: Any) -> np.ndarray: ...
-    def gradient(self, same_batch: bool = False) -> np.ndarray: ...
-    def apply(self, gradient: np.ndarray) -> None: ...
-    def note(self, figures: Mapping[str, float]) -> None: ...
-
-
-class _Driver(Protocol):
-    """The object that calls the algorithm; `degan.runtime.driver.Driver`, which this file cannot import."""
-
-    seed: int
-
-    @property
-    def gan(self) -> Any: ...
-    def exchanging(self, *vectors: object) -> AbstractContextManager[None]: ...
-    def sample(self, live: list[int]) -> list[int]: ...
-
-
 class AllExchange(Protocol):
     """The other workers of an `OnAll`. Over Redis: `degan.runtime.on_all.runner.AllRunner`."""
 
@@ -259,8 +224,8 @@ class Algorithm:
     keep_local: ClassVar[Sequence[str]] = ()
     uses_sgd: bool
     # Set by `degan.runtime.driver`.
-    _training: _Training
-    _driver: _Driver
+    _training: Training
+    _driver: Driver
     _is_zero_copy = False
 
     def __init_subclass__(cls, zero_copy: bool = False, **others: Any):

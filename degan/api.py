@@ -184,7 +184,7 @@ def train(
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
         elif processes and (code := _code_of(parts)) is not None:
-            with backend_flags.handed_on():
+            with backend_flags.passed_to_children():
                 _launch(settings, folder, code, resume)
         else:
             in_process.run_all(settings, folder, resume)
@@ -251,7 +251,7 @@ def join(
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
     mine = [f"{name}={value}" for name, value in settings.items()]
     own_file, data = (None if one is None else str(one) for one in (code, root))
-    with called_as("degan"), backend_flags.handed_on():
+    with called_as("degan"), backend_flags.passed_to_children():
         ended = joining.run(str(invitation), data, str(folder), mine, own_file, Output())
     if ended:
         raise RunError(f"{invited.site} has left the study with the code {ended}" + last_lines(folder, invited.worker))
@@ -381,7 +381,7 @@ def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> No
         # A task's functions are tried later, and their errors show the user's line.
         if "model" in parts and not callable(parts[name]):
             raise UsageError(f"{name}= is a {type(parts[name]).__name__}; give a function")
-        if "model" not in parts and (fix := user_code.misfit(name, parts)):
+        if "model" not in parts and (fix := user_code.signature_problem(name, parts)):
             raise UsageError(f"{name}= cannot be used; {fix}")
 
 

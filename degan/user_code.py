@@ -66,7 +66,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnClassifier, OwnModel
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.syntax_trees import where
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.import_names import importing_from
 from degan.utils.seeds import libraries_seeded
 
@@ -87,7 +87,7 @@ PARTS = "part", "split", "subset", "phase", "mode"
 TARGETS = "y_true", "true", "target", "targets", "label", "labels"
 
 
-class Code(NamedTuple):
+class LoadedCode(NamedTuple):
     """The user code of a process.
 
     Attributes:
@@ -129,7 +129,7 @@ class _Process:
     """Holds the custom code of this process, whether its file is being executed, and each thread's warnings about
     it."""
 
-    code = Code()
+    code = LoadedCode()
     is_running = False
     warned: set[tuple[int, str]] = set()
 
@@ -220,7 +220,7 @@ def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[s
             found[name] = f"to train it, {add}pass {listing}"
         elif found.get("model") and name not in read:
             found[name] = ""  # The warning about the model has it.
-        elif fix := misfit(name, parts):
+        elif fix := signature_problem(name, parts):
             is_helper = name not in read and not hasattr(one, "step")
             found[name] = "" if is_helper else fix
         elif name not in read:
@@ -235,7 +235,7 @@ def _listing(file: str, names: Set[str]) -> str:
     return f"--code {file}:{','.join(pairs)}"
 
 
-def misfit(name: str, parts: Mapping[str, Any]) -> str:
+def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
     """Why a `loss`, `metrics`, `optimiser` or `collate_fn` cannot serve a classifier, as its fix; "" if it can."""
     given = parts[name]
     if name == "collate_fn":
@@ -274,8 +274,8 @@ def give(
     """Use these parts from now on. Raises UsageError: `dataset` is a function that cannot be called with the part."""
     parts = dict(parts)
     if "dataset" in parts:
-        parts["dataset"] = Maker(parts["dataset"])
-    _Process.code, _Process.warned = Code(name, parts, digest, unread, classes), set()
+        parts["dataset"] = DatasetFactory(parts["dataset"])
+    _Process.code, _Process.warned = LoadedCode(name, parts, digest, unread, classes), set()
 
 
 def give_classes(variables: Mapping[str, Any]) -> None:
@@ -355,7 +355,7 @@ def facts() -> dict[str, Any]:
 
 
 def part(name: str, key: str) -> Any:
-    """A part as it was given; for `dataset` a `Maker`.
+    """A part as it was given; for `dataset` a `DatasetFactory`.
 
     Raises:
         UsageError: there is none; `key` is the setting that wants it.
@@ -440,7 +440,7 @@ def keep(mode: ModeSettings, folder: Path) -> None:
         files = files_of(str(file)) if file.is_file() else {f"{mode.__struct_config__.tag}.py": text}
     folder.mkdir(exist_ok=True)
     for name, text in files.items():
-        write_whole(folder / name, text)
+        write_atomically(folder / name, text)
 
 
 def callback() -> Callable[[Any], Any] | None:
@@ -460,7 +460,7 @@ def same_numbers() -> Iterator[None]:
         yield
 
 
-class Maker:
+class DatasetFactory:
     """Calls the user's `dataset`: once, or once for each part if it takes the part.
 
     Attributes:

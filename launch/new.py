@@ -27,7 +27,7 @@ from degan.settings.schema.base import Name
 from degan.settings.schema.data import OF_FILES, POINTS
 from degan.storage.runs import protection
 from degan.storage.runs.folder import SETTINGS
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.command_names import as_called
 from degan.utils.logs import Log
 from degan.utils.paths import expand
@@ -349,7 +349,7 @@ def write_algorithm(log: Log) -> int:
 def _write(path: Path, text: str) -> None:
     """Write a new file. Raises UsageError if it already exists or cannot be written."""
     try:
-        write_whole(path, as_called(text), may_replace=False)
+        write_atomically(path, as_called(text), may_replace=False)
     except FileExistsError:
         raise UsageError(
             f"{path.absolute()} exists already and was not changed; move it, or use another folder"

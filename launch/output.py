@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.utils.logs import LEVELS, JsonLines, Log, Screen
+from degan.utils.logs import LEVELS, JsonLines, Log, TerminalHandler
 
 
 class Output(Log):
@@ -14,7 +14,7 @@ class Output(Log):
     """
 
     def __init__(self, is_quiet: bool = False, is_json: bool = False) -> None:
-        screen = Screen()
+        screen = TerminalHandler()
         if is_json:
             screen.setFormatter(JsonLines())
         screen.setLevel(LEVELS["event" if is_quiet else "stage"])

@@ -24,12 +24,12 @@ import numpy as np
 
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
-from peers.codecs.register import build as codec_of
+from peers.codecs.registry import build as codec_of
 from peers.errors import SetupError
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
-from peers.session.meet import Rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.vectors.graph import build
 from peers.vectors.tensors import Tensors
 

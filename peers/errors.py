@@ -21,7 +21,7 @@ class PeersError(Exception):
     """The base class of all exceptions that this package raises deliberately.
 
     Attributes:
-        code: a machine-readable cause: the class's own, a Redis cause from `peers.bus.redis.complaints` such as
+        code: a machine-readable cause: the class's own, a Redis cause from `peers.bus.redis.diagnosis` such as
             `wrong_password`, or the name of the failed doctor check. `peers.wording` looks up fixes by this code.
     """
 

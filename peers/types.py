@@ -66,7 +66,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     helper: Count | None = None
 
 
-class Company(NamedTuple):
+class MembershipView(NamedTuple):
     """A worker's view of the membership since its incarnation began.
 
     Attributes:
@@ -85,7 +85,7 @@ class Company(NamedTuple):
         return bool(self.lost) and not self.live and not self.has_finished
 
 
-class Entry(NamedTuple):
+class StreamEntry(NamedTuple):
     """One stream entry as read, still encoded, with its sender's number, incarnation and sequence number."""
 
     sender: int
@@ -97,7 +97,7 @@ class Entry(NamedTuple):
     is_direct: bool = False
 
 
-class Sought(NamedTuple):
+class RoundQuery(NamedTuple):
     """A request for a round on a peer's board.
 
     Attributes:
@@ -112,7 +112,7 @@ class Sought(NamedTuple):
     board: str = ""
 
 
-class Posted(NamedTuple):
+class PostedRound(NamedTuple):
     """A complete round as read from a board, still encoded.
 
     Attributes:
@@ -121,7 +121,7 @@ class Posted(NamedTuple):
     """
 
     round: int
-    entries: list[Entry] | None
+    entries: list[StreamEntry] | None
 
 
 @dataclass(frozen=True)
@@ -160,7 +160,7 @@ _NO_VALUES = np.empty(0, np.float32)
 
 
 @dataclass(slots=True, eq=False)
-class Received:
+class PeerMessage:
     """A peer's complete, decoded message. The rules also use it for the own contribution, as the others decode it.
 
     Whoever holds the message owns its values. The assembler takes them from a buffer pool, and the exchange returns

@@ -16,7 +16,7 @@ from degan.research.arena import output, tables
 from degan.research.arena.budget import Work, read_bytes
 from degan.research.arena.cells import AVERAGED, MEAN, MEASURES, OWN
 from degan.research.arena.conditions import Conditions, read_range, read_trace
-from degan.research.arena.entries import Entry, entries_of, task_file
+from degan.research.arena.entries import Contestant, entries_of, task_file
 from degan.research.arena.standings import Standings
 from degan.storage.runs import lock
 from degan.utils import console
@@ -110,7 +110,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return console.run("degan arena", lambda: _compare(list(sys.argv[1:] if argv is None else argv)))
 
 
-def read_contest(arguments: argparse.Namespace) -> tuple[list[Entry], Conditions, Work]:
+def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Conditions, Work]:
     """The entries, the conditions and the budget that a command line asks for. Raises UsageError."""
     file = task_file(arguments.task)
     short = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
@@ -143,7 +143,7 @@ def _compare(argv: list[str]) -> int:
     folder = run_folder(arguments.out, f"arena-{entries[0].settings.name.removeprefix('arena-')}")
 
     # Torch takes seconds to load; a mistyped option is reported before that.
-    from degan.research.arena.contest import Contest, Plan
+    from degan.research.arena.contest import Contest, ContestPlan
 
     contest = Contest(entries, conditions, budget, arguments.points, argv)
     if arguments.target is not None and not 0 <= arguments.target <= 1 and contest.ranks_by_share():
@@ -152,7 +152,7 @@ def _compare(argv: list[str]) -> int:
         (folder / CELLS).mkdir(parents=True, exist_ok=True)
         try:
             rows = contest.run(
-                folder / CELLS, Plan(arguments.rates, trials, arguments.seeds, measure, arguments.at_once), _log
+                folder / CELLS, ContestPlan(arguments.rates, trials, arguments.seeds, measure, arguments.at_once), _log
             )
         except KeyboardInterrupt:
             _log(f"stopped; the finished runs are in {folder}, and the same command resumes")

@@ -17,7 +17,7 @@ from degan.reports.page import write_page
 from degan.reports.run_page import run_page
 from degan.reports.text import or_dash
 from degan.research.attack import KINDS, module_of, refusal, usual
-from degan.storage.runs.attacks import FILE, Finding, as_line, read_findings, write_findings
+from degan.storage.runs.attacks import FILE, AttackFinding, as_line, read_findings, write_findings
 from degan.storage.runs.folder import read_run
 from degan.utils import console
 
@@ -67,14 +67,14 @@ def _attack(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _rows(findings: Iterable[Finding]) -> Iterator[str]:
+def _rows(findings: Iterable[AttackFinding]) -> Iterator[str]:
     """A row for each case, with the measures over all workers and classes."""
     whole = [finding for finding in findings if finding.is_whole and finding.value is not None]
     for (attack, case), some in itertools.groupby(whole, lambda finding: (finding.attack, finding.case)):
         yield f"{attack:<12} {case:<13} {'  '.join(map(_formatted, some))}"
 
 
-def _formatted(finding: Finding) -> str:
+def _formatted(finding: AttackFinding) -> str:
     """`AUC 0.71 (0.68 to 0.74)`, `top 1 0.9 (chance 0.125)`."""
     text = f"{finding.title} {or_dash(finding.value)}"
     if finding.measure == "auc":

@@ -62,9 +62,9 @@ def _ensemble(arguments: argparse.Namespace) -> int:
     if arguments.lipizzaner:
         return _import_lipizzaner(arguments)
     # Torch takes seconds to load; a mistyped option is reported before that.
-    from degan.research.cellular.ensemble.pool import Pool
+    from degan.research.cellular.ensemble.pool import GeneratorPool
 
-    pool = Pool(arguments.run, arguments.set, arguments.inception, arguments.samples, arguments.seed)
+    pool = GeneratorPool(arguments.run, arguments.set, arguments.inception, arguments.samples, arguments.seed)
     found = pool.mix(arguments.size, arguments.generations)
     try:
         pool.write(arguments.out, found)

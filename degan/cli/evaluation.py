@@ -18,7 +18,7 @@ import torch
 import degan.settings
 from degan.cli import evaluated_data
 from degan.data.base import Source
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
 from degan.data.sources import load, prepare
 from degan.data.splits import split
@@ -162,7 +162,7 @@ class _EvaluationSetup:
         )
 
     @functools.cached_property
-    def _data(self) -> Found:
+    def _data(self) -> DatasetSummary:
         return prepare(self.settings.data)
 
     def check(self, saved: Saved) -> None:
@@ -327,7 +327,7 @@ def _judge(
 
         _warn(f"computing the verdict of worker {worker} at step {saved.step:,}")
         saved.move_to(device)
-        judge = baseline.Judge(settings, worker, home, saved.step, shard)
+        judge = baseline.VerdictEvaluator(settings, worker, home, saved.step, shard)
         if settings.classifier is None:
             yield worker, judge.of_generator(_conditional(saved), utility)
         else:

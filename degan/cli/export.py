@@ -20,7 +20,7 @@ from degan import user_code
 from degan.errors import UsageError
 from degan.storage.runs import model_names
 from degan.utils import console
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 KINDS = (".onnx", ".pt", ".safetensors")
 
@@ -77,5 +77,5 @@ def _write_card(arguments: argparse.Namespace, text: Callable[[], str], is_known
     # The card of an earlier export would be mistaken for this one's.
     card.unlink(missing_ok=True)
     if is_known and not arguments.no_card:
-        write_whole(card, text())
+        write_atomically(card, text())
         print(f"its card is {card}")

@@ -54,11 +54,11 @@ def _generate(arguments: argparse.Namespace) -> int:
     kind = _kind(arguments.out)
     _check(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
-    from degan.synthetic.drawing import Sampler
+    from degan.synthetic.drawing import StoredGenerator
     from degan.synthetic.output import SampleRequest, write
 
     run = Path(arguments.run)
-    sampler = Sampler.load(
+    sampler = StoredGenerator.load(
         run, arguments.worker if arguments.cell is None else arguments.cell, arguments.model, arguments.device
     )
     request = SampleRequest(

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from degan.data.custom.sample import in_words
+from degan.data.custom.sample import format_shape
 from degan.data.names import few
 from degan.data.preprocessing import EIGHT_BITS
 from degan.data.sources import prepare
@@ -34,15 +34,15 @@ from degan.reports import verdict_text
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
-from degan.storage.artifacts.description import Description, Training
+from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import settings_of
 from degan.storage.artifacts.saved import Saved
-from degan.storage.artifacts.script_model import Origin
+from degan.storage.artifacts.script_model import ScriptOrigin
 from degan.storage.runs import choice, metrics, model_names, protection, provenance, sites, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 from degan.synthetic import guarantee
 
 _MOST_CLASSES = 30
@@ -86,14 +86,14 @@ def _inherited(saved: Saved, run: Path) -> list[str]:
     return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
 
 
-def of_script(origin: Origin, run: Path) -> str:
+def of_script(origin: ScriptOrigin, run: Path) -> str:
     """The card of a script's weights; `run` is the run folder."""
     settings, name = settings_of(run), model_names.of_arguments(origin.model)
     record = verdict.read(run / f"w{origin.worker}")
     chosen = record.personal.chosen if name == "personal" and record and record.personal else ""
     is_alone = "alone" in (name, chosen) or model_names.trains_alone(settings)
     untrained = origin.keep_local if origin.is_shared_only else ()
-    training = Training(
+    training = TrainingOrigin(
         name, origin.worker, origin.step, settings.mode.algorithm, settings.workers, is_alone, untrained=untrained
     )
     use = "The file has only the weights. Its networks and their preprocessing are in the script that has trained them."
@@ -110,7 +110,7 @@ def _joined(title: str, use: Iterable[str], training: Iterable[str], figures: It
 def _use(described: Description) -> Iterator[str]:
     steps = described.preprocessing
     for one in described.inputs:
-        yield f"Input `{one.name}`: {one.dtype}, {in_words(('n', *one.shape))}."  # type: ignore[arg-type]
+        yield f"Input `{one.name}`: {one.dtype}, {format_shape(('n', *one.shape))}."  # type: ignore[arg-type]
     if described.kind != "generator" and steps.origin == "dataset":
         yield "The samples come from a custom dataset, whose own preprocessing is not in this file."
     if described.kind != "generator" and steps.mode and steps.mean is not None:
@@ -121,7 +121,7 @@ def _use(described: Description) -> Iterator[str]:
     if described.outputs in _OUTPUTS:
         yield f"Output: {_OUTPUTS[described.outputs]}."
     elif described.kind == "generator":
-        yield f"Output: samples of {in_words(described.sample_shape)}."
+        yield f"Output: samples of {format_shape(described.sample_shape)}."
     if names := described.class_names:
         more = f" and {len(names) - _MOST_CLASSES:,} more" * (len(names) > _MOST_CLASSES)
         yield f"Classes, in order: {', '.join(map(_escaped, names[:_MOST_CLASSES]))}{more}."
@@ -130,7 +130,7 @@ def _use(described: Description) -> Iterator[str]:
     yield "The file's metadata `degan` has all of this as JSON."
 
 
-def _training(settings: Experiment, training: Training, run: Path, chosen: str) -> Iterator[str]:
+def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen: str) -> Iterator[str]:
     network = (settings.classifier or settings.gan).__struct_config__.tag
     chosen = f" On its validation data the site has chosen: {chosen}." * bool(chosen)
     yield f"This is {training}; the network is `{network}`.{chosen}"
@@ -190,7 +190,7 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
     """What the run has recorded for a step; `is_final`: whether that is of the exported weights."""
     if (study := sites.read(run)) is not None:
         reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
-        reports = reports if is_final and not sites.is_mixed_by_leader(settings) else {}
+        reports = reports if is_final and not sites.is_mixed_by_organiser(settings) else {}
         if reports and not provenance.has_one_model(settings):
             yield "Each site has measured its own final model, which may differ from this one."
         recorded = {f"site {seat + 1}": list(one.metrics.values()) for seat, one in reports.items()}
@@ -287,7 +287,7 @@ def _has_value(line: Mapping[str, Any]) -> bool:
 
 def _recorded(name: str, line: Mapping[str, Any]) -> str:
     kind, value = metrics.kind_of(name), float(line["value"])
-    cases, patients = whole(line.get("cases")), whole(line.get("patients"))
+    cases, patients = as_count(line.get("cases")), as_count(line.get("patients"))
     bounds = intervals.of_share(value, patients) if name == "accuracy" and patients and 0 <= value <= 1 else None
     title = _escaped(kind.word) + (f" ({many(cases, 'case')})" if cases else "")
     return _row(title + " (a mean of batches)" * bool(line.get("mean_of_batches")), value, bounds, kind.unit == "share")

@@ -20,7 +20,7 @@ from degan.storage.runs import protection
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_object
 from degan.utils import console
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 
 def main(argv: list[str]) -> int:
@@ -81,7 +81,7 @@ def _print(arguments: argparse.Namespace) -> int:
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
         # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
-        write_whole(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
+        write_atomically(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
     return 0
 
 

@@ -15,7 +15,7 @@ from degan.storage.runs import identities, protection
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise, of_statistics
-from degan.storage.runs.records import whole
+from degan.storage.runs.records import as_count
 from degan.utils import console
 from degan.utils.command_names import as_called
 
@@ -39,9 +39,7 @@ def _record(argv: Sequence[str] | None) -> int:
     if arguments.json:
         print(json.dumps([{"worker": worker, **line} for worker, lines in sent.items() for line in lines], indent=2))
         return 0
-    experiment = (
-        read_run(arguments.run, has_pictures=False).experiment if (arguments.run / SETTINGS).is_file() else None
-    )
+    experiment = read_run(arguments.run, with_images=False).experiment if (arguments.run / SETTINGS).is_file() else None
     seats = dict(enumerate(experiment.seats)) if experiment else {}
     names = {f"{prefix}{worker}": seat for worker, seat in seats.items() for prefix in ("", "w")}
     rows = [(names.get(worker, worker), *_row(line, names)) for worker, lines in sent.items() for line in lines]
@@ -61,7 +59,7 @@ def _record(argv: Sequence[str] | None) -> int:
 
 
 def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
-    counts = (f"{whole(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
+    counts = (f"{as_count(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
     receiver = str(line.get("to", ""))
     return str(line.get("day", "")), names.get(receiver, receiver), *counts, _content(line)
 
@@ -80,7 +78,7 @@ def _content(line: dict[str, Any]) -> str:
 
 def _guarantee(folder: Path) -> str:
     """A sentence on the noise. It comes from the settings, because only worker 0 writes the account."""
-    run = read_run(folder, has_pictures=False)
+    run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(run.experiment))
     if run.privacy or run.experiment is not None and has_noise(run.experiment):

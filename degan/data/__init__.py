@@ -10,9 +10,9 @@ Call `prepare` once, `load` a part, `split` it between the workers by its labels
 """
 
 from degan.data.base import Source
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
 from degan.data.sources import load, prepare
 from degan.data.splits import class_counts, split
 
-__all__ = ["Found", "Shard", "Source", "class_counts", "load", "prepare", "split"]
+__all__ = ["DatasetSummary", "Shard", "Source", "class_counts", "load", "prepare", "split"]

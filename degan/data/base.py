@@ -238,7 +238,7 @@ def scaled(pixels: torch.Tensor) -> torch.Tensor:
     return pixels.to(torch.float32).div_(127.5).sub_(1.0)
 
 
-def at_once(most: int, sample_shape: Sequence[int]) -> int:
+def batch_size_for(most: int, sample_shape: Sequence[int]) -> int:
     """Return a batch size of at most `most`, reduced for samples of more than 3 x 128 x 128 values."""
     return max(1, min(most, most * _LARGE // math.prod(sample_shape)))
 

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import numpy as np
 
 from degan.data.base import Content, Source, sha256_of
-from degan.data.dataset_summary import Found, LeftOut
+from degan.data.dataset_summary import DatasetSummary, LeftOut
 from degan.data.history import History
 from degan.data.names import shown
 from degan.data.pixels import Scale
@@ -31,7 +31,7 @@ class DataSet:
 
     Attributes:
         read: returns the source of one part, so that a worker need not hold the other part's samples.
-        parts, values, root, scales, left_out, warnings: as in the summary, `degan.data.dataset_summary.Found`.
+        parts, values, root, scales, left_out, warnings: as in the summary, `degan.data.dataset_summary.DatasetSummary`.
         sizes: as in the summary; None if the sources' images have the size of their files.
         content: returns the input of the digest; None for the class names, samples and labels. Checkpoints store the
             digest, so the content of a released dataset must never change.
@@ -62,14 +62,14 @@ class DataSet:
     is_test_given: bool = True
     in_folds: int = 0
 
-    def record(self, name: str) -> Found:
+    def record(self, name: str) -> DatasetSummary:
         """Read both parts, and summarise them. Raises DataError if a part cannot be read."""
         train, test = self.read("train"), self.read("test")
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()
         used = self.files or len(train) + len(test) + len(self.valid or ())
         most_lost = self.left_out.most_lost(used, are_masks_guessed="masks" in self.proposed)
-        return Found(
+        return DatasetSummary(
             data=name,
             root="" if self.root is None else shown(self.root),
             classes=train.classes,

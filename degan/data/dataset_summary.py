@@ -55,7 +55,7 @@ class LeftOut(dict[str, tuple[int, str]]):
         )
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The summary of a dataset.
 
     Attributes:

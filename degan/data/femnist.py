@@ -29,7 +29,7 @@ from degan.data.names import normal, shown
 from degan.errors import CacheError, DataError
 from degan.settings.schema.data import Data
 from degan.utils import text_files
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked, save_tensors
 
 CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
@@ -103,7 +103,7 @@ def _cached(folder: Path) -> Callable[[str], np.ndarray]:
 
         tensors = dict(zip(_ARRAYS, map(torch.from_numpy, _joined(folder, files)), strict=True))
         try:
-            write_whole(cache, lambda temporary: save_tensors(temporary, tensors, {"state": state}))
+            write_atomically(cache, lambda temporary: save_tensors(temporary, tensors, {"state": state}))
             return safe_open(cache, framework="np").get_tensor
         except (OSError, SafetensorError) as error:
             raise CacheError(f"cannot write {cache} ({error}); set DEGAN_CACHE to a folder with free space") from None

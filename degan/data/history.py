@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.pixels import Scale
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own, RunData
@@ -45,7 +45,7 @@ class Rules(enum.IntEnum):
     CURRENT = 3
 
 
-class Entry(NamedTuple):
+class SampleRecord(NamedTuple):
     """One sample: the hash of its name (`hashed`), the digest of its content, its label, and its part."""
 
     name: str
@@ -73,9 +73,9 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     classes: tuple[str, ...]
     channels: int
     scales: dict[str, Scale]
-    entries: list[Entry]
+    entries: list[SampleRecord]
     is_first_release: bool = False
-    removed: list[Entry] = []
+    removed: list[SampleRecord] = []
     reading: int = 1
     validation: list[str] = []
     version: Rules = Rules.GUESSED
@@ -113,7 +113,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 class Matches(NamedTuple):
     """Each sample's earlier entry, None for a new one; and the number of earlier samples whose content has changed."""
 
-    entries: list[Entry | None]
+    entries: list[SampleRecord | None]
     altered: int = 0
 
 
@@ -188,7 +188,7 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
     if history is None:
         return Matches([None] * len(names))
     by_name = {entry.name: entry for entry in history.entries}
-    entries: list[Entry | None] = []
+    entries: list[SampleRecord | None] = []
     for name, content in zip(names, contents, strict=True):
         entries.append(by_name.pop(name) if name in by_name and by_name[name].content == content else None)
 
@@ -275,9 +275,9 @@ def _has_trained(home: Path) -> bool:
     return (home / _SUMMARY).is_file() and any(home.glob("checkpoints/[0-9]*"))
 
 
-def _summary(home: Path) -> Found | None:
+def _summary(home: Path) -> DatasetSummary | None:
     try:
-        return msgspec.json.decode((home / _SUMMARY).read_bytes(), type=Found)
+        return msgspec.json.decode((home / _SUMMARY).read_bytes(), type=DatasetSummary)
     except (OSError, msgspec.MsgspecError):
         return None
 

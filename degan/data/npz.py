@@ -21,7 +21,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.extras import BY_CODE
 from degan.data.guesses import Guesses, name_repeating
-from degan.data.history import Entry, History, Rules
+from degan.data.history import History, Rules, SampleRecord
 from degan.data.holdout import hold_out, independently
 from degan.data.names import few, normal, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_of
@@ -167,7 +167,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         images = np.stack([scales[kind].apply(image) for image in images])
     channels = data.channels or min(images.shape[-1], 3)
 
-    entries = list(map(Entry, contents, contents, numbers, is_test))
+    entries = list(map(SampleRecord, contents, contents, numbers, is_test))
     content = [repr((classes.classes, entries)).encode()]
     digests = (sha256_of(content)[:DIGEST_DIGITS],)
     now = History(

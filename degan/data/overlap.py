@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import TypeVar
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.history import Entry
+from degan.data.history import SampleRecord
 from degan.data.names import shown
 
 COPY = "copy of an image in another part"
@@ -47,7 +47,7 @@ def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collectio
 
 
 def fixed_parts(
-    earlier: Sequence[Entry | None], contents: Sequence[str], inherited: Collection[str], is_resumed: bool
+    earlier: Sequence[SampleRecord | None], contents: Sequence[str], inherited: Collection[str], is_resumed: bool
 ) -> list[bool | None]:
     """For a hold-out, return each sample's fixed `is_test`, or None if it is free. See `after_warm_start`.
 
@@ -65,7 +65,7 @@ def after_warm_start(
     given: Sequence[bool],
     contents: Sequence[str],
     inherited: Collection[str],
-    earlier: Sequence[Entry | None],
+    earlier: Sequence[SampleRecord | None],
     is_resumed: bool,
 ) -> tuple[list[bool], list[str]]:
     """Adjust user-provided parts for a warm start. Returns each sample's `is_test`, and a warning if it changed.

@@ -13,7 +13,7 @@ from degan.data.base import Content, Source, sha256_of
 from degan.data.custom.division import can_have_copies
 from degan.data.custom.raw_contents import contents_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
-from degan.data.history import Entry, History
+from degan.data.history import History, SampleRecord
 from degan.settings.schema.data import OF_SITES, Data, RunData
 
 Reader = Callable[[Data], DataSet]
@@ -50,7 +50,7 @@ class SamplePool:
             entries = [entry for entry in record.entries if not entry.is_test]
             record = msgspec.structs.replace(record, entries=entries, removed=[])
         elif data.name in OF_SITES and (contents := _digests(source, range(len(source)))) is not None:
-            entries = [Entry(content, content, 0, False) for content in contents]
+            entries = [SampleRecord(content, content, 0, False) for content in contents]
             record = History(digests=("",), classes=source.classes, channels=0, scales={}, entries=entries)
         probes = np.linspace(0, len(source) - 1, _PROBES).astype(int).tolist()
         return cls(whole, source, record, data.name == "own" and bool(_differs_between_reads(source, probes)))

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.data.custom.sample import FREE
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.folder.reading import FIRST, LATEST
 from degan.data.history import History
 from degan.data.pixels import CT, HOUNSFIELD, OWN_RANGE, RULE_OF_8_BITS, WIDE, Scale
@@ -68,7 +68,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def of_run(
-    data: Data, sample_shape: tuple[int, ...], history: History | None, found: Found | None, is_current: bool
+    data: Data, sample_shape: tuple[int, ...], history: History | None, found: DatasetSummary | None, is_current: bool
 ) -> Preprocessing:
     """Derive a run's preprocessing from its settings and one worker's records.
 

@@ -18,7 +18,7 @@ from degan.errors import DataError
 _PURPOSE = 0x5A4D  # keeps this stream of random numbers apart from others drawn from the same seed
 
 
-class Reader(Protocol):
+class BatchReader(Protocol):
     """Loads the batches of a shard, possibly with prefetching; see `degan.training.loader.Loader`.
 
     Attributes:
@@ -64,7 +64,7 @@ class Shard:
         self._batch_size = batch_size
         self._epoch, self._batch = 0, 0
         self._order, self._per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
-        self.reader: Reader | None = None
+        self.reader: BatchReader | None = None
 
     def __len__(self) -> int:
         """How many samples this worker holds."""

@@ -12,7 +12,7 @@ from degan.data import folds, unseen, validation
 from degan.data.base import Source
 from degan.data.custom.source import own_data
 from degan.data.data_set import PARTS, DataSet, Part
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.digits import digits
 from degan.data.femnist import femnist
 from degan.data.folder.source import folder
@@ -35,7 +35,7 @@ DATA_SETS: dict[str, Callable[[Data], DataSet]] = {
 }
 
 
-def prepare(data: Data) -> Found:
+def prepare(data: Data) -> DatasetSummary:
     """Check that both parts of a dataset are readable, and return its summary.
 
     Missing data is downloaded if `data.download` is set. Several processes may call this at once: one downloads or

@@ -28,10 +28,10 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional as F
 
-from degan.data.base import Source, at_once
+from degan.data.base import Source, batch_size_for
 from degan.errors import CacheError, DataError
 from degan.training.random_generators import seeded
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked, save_tensors
 
 log = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ class Classifier(nn.Module):
         """The share of `source` that is classified correctly."""
         device = self.head.weight.device
         right = 0
-        for start in range(0, len(source), size := at_once(_INFERENCE_BATCH, source.sample_shape)):
+        for start in range(0, len(source), size := batch_size_for(_INFERENCE_BATCH, source.sample_shape)):
             chosen = np.arange(start, min(start + size, len(source)))
             answers = self(source.take(chosen).to(device)).argmax(dim=1).cpu().numpy()
             right += int((answers == source.labels[chosen]).sum())
@@ -139,7 +139,7 @@ def obtain(train: Source) -> Classifier:
         if classifier is None:
             classifier = train_classifier(train)
             try:
-                write_whole(path, lambda temporary: _write(temporary, classifier))
+                write_atomically(path, lambda temporary: _write(temporary, classifier))
             except OSError as error:
                 raise CacheError(f"cannot write {path} ({error}); set DEGAN_CACHE to a folder with room") from None
     return classifier
@@ -191,7 +191,7 @@ def _reader_of(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
     """`train.take`, for samples as the network sees them. A small set of large images is read once and cached."""
 
     def take(indices: np.ndarray) -> torch.Tensor:
-        size = at_once(_BATCH_SIZE, train.sample_shape)
+        size = batch_size_for(_BATCH_SIZE, train.sample_shape)
         return torch.cat([reduce(train.take(indices[start : start + size])) for start in range(0, len(indices), size)])
 
     if not train.is_image or max(train.sample_shape[1:]) <= _LARGEST_SIDE or len(train) > _KEPT:

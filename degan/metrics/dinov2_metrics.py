@@ -27,7 +27,7 @@ import torch
 from degan.data.base import Source
 from degan.metrics import frechet
 from degan.metrics.dinov2 import SMALL, Dinov2
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class Dinov2Metrics:
                 return safetensors.torch.load(path.read_bytes())["features"]
             log.info("computing the DINOv2 features of %d real images (once)", len(numbers))
             features = torch.cat([self._network.features(source.take(batch)) for batch in batches])
-            write_whole(path, safetensors.torch.save({"features": features}))
+            write_atomically(path, safetensors.torch.save({"features": features}))
         return features
 
     def measure(self, batches: Iterable[torch.Tensor]) -> dict[str, float]:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from degan.data.base import Source, at_once
+from degan.data.base import Source, batch_size_for
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.errors import DataError, WeightsError
@@ -31,7 +31,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
-from degan.storage.runs.metrics import Kind, Network
+from degan.storage.runs.metrics import MetricKind, Network
 from degan.training import device_memory
 
 log = logging.getLogger(__name__)
@@ -166,7 +166,9 @@ class Evaluator:
         first, *others = self.utility.measure(generator, shard, seed)
         return [replace(first, seconds=time.perf_counter() - began), *others]
 
-    def _measure(self, name: str, kind: Kind, network: Network, samples: Features | None, seen_s: float) -> Metric:
+    def _measure(
+        self, name: str, kind: MetricKind, network: Network, samples: Features | None, seen_s: float
+    ) -> Metric:
         """One metric; `seen_s` is the time that the features took. NaN without features."""
         began = time.perf_counter()
         reals = self._real_features[network]
@@ -180,7 +182,7 @@ class Evaluator:
         sha256 = self._inception.sha256 if self._inception is not None and network == "inception" else None
         return Metric(name, value, seen_s + time.perf_counter() - began, sha256, valid=valid)
 
-    def _floor(self, name: str, kind: Kind, network: Network) -> Metric:
+    def _floor(self, name: str, kind: MetricKind, network: Network) -> Metric:
         if name not in self._floors:
             self._floors[name] = self._measure(name, kind, network, self._real_features[network].real, 0.0)
         return self._floors[name]
@@ -201,7 +203,7 @@ class Evaluator:
 
     def _batch_sizes(self, total: int) -> list[int]:
         """The batch sizes in which `total` samples are requested."""
-        size = at_once(_BATCH_SIZE, self.sample_shape)
+        size = batch_size_for(_BATCH_SIZE, self.sample_shape)
         if self._settings.conditional:
             # Classes are round-robin, and restart in each batch.
             size = self.classes * max(1, size // self.classes)
@@ -255,7 +257,7 @@ class Evaluator:
     @torch.no_grad()
     def _features_of_reals(self, network: Network, source: Source, indices: np.ndarray) -> Features:
         log.info("computing the features of %d real samples with the %s (once)", len(indices), network)
-        size = at_once(_BATCH_SIZE, source.sample_shape)
+        size = batch_size_for(_BATCH_SIZE, source.sample_shape)
         starts = range(0, len(indices), size)
         return _join([self._features(network, source.take(indices[start : start + size])) for start in starts])
 

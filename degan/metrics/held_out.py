@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.errors import DataError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
@@ -19,12 +19,12 @@ def has_one_shard(settings: Experiment) -> bool:
     return settings.workers > 1 and not settings.deals_samples and not settings.data.site_roots
 
 
-def is_tested(settings: Experiment, found: Found) -> bool:
+def is_tested(settings: Experiment, found: DatasetSummary) -> bool:
     """Whether the data has enough test samples for any metric."""
     return sum(found.test) >= (2 if settings.classifier is None else 1)
 
 
-def check(settings: Experiment, found: Found) -> list[str]:
+def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     """Warnings about classes that are too small to be measured, one line each.
 
     Raises:
@@ -44,7 +44,7 @@ def check(settings: Experiment, found: Found) -> list[str]:
     return lines
 
 
-def _check_utility(settings: Experiment, found: Found) -> list[str]:
+def _check_utility(settings: Experiment, found: DatasetSummary) -> list[str]:
     """As `check`, for the utility and the verdict."""
     has_utility = "utility" in settings.run.metrics
     if has_utility and not settings.conditional:

@@ -31,7 +31,7 @@ from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, mean_of
 from degan.metrics.task_evaluator import answers_of
 from degan.storage.runs.metrics import Better, custom_name, kind_of
 from degan.training.task import is_stateful
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # Of a classifier's logits and labels.
 BUILT_IN = ("accuracy", "auroc", "loss")
@@ -371,7 +371,7 @@ def write(path: Path, scores: Scores) -> None:
         on = first.on
         noted = WholeSet(first.value, lambda places: stored.of_resamples.setdefault(_key(places), on(places)))
         paired.of_wholes(WholeSet(0.0, lambda places: 0.0), noted, scores.patients)
-    write_whole(path, msgspec.msgpack.encode(stored))
+    write_atomically(path, msgspec.msgpack.encode(stored))
 
 
 def read(path: Path) -> Scores:

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from degan import user_code
-from degan.data.base import Source, at_once
+from degan.data.base import Source, batch_size_for
 from degan.data.movielens import stars
 from degan.data.sources import dataset
 from degan.errors import UsageError
@@ -124,7 +124,7 @@ class TaskEvaluator:
         settings, shape = self._settings, cases.source.sample_shape
         size = settings.run.evaluate_batch_size or settings.data.batch_size
         is_built_in = settings.run.evaluate_batch_size is None and not isinstance(settings.classifier, AnyOwn)
-        batches = cases.batches(at_once(_BATCH_SIZE, shape) if is_built_in and len(shape) != 2 else size)
+        batches = cases.batches(batch_size_for(_BATCH_SIZE, shape) if is_built_in and len(shape) != 2 else size)
 
         answers = None
         built_in = dict[str, Statistic]()

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from degan.data.base import Batch, Source, at_once
+from degan.data.base import Batch, Source, batch_size_for
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics import measures, utility
@@ -140,7 +140,7 @@ class UtilityEvaluator:
 
     def _draw(self, generator: Conditional, per_class: int, seed: int) -> Batch | None:
         random = torch.Generator().manual_seed(spawn_seed(seed, "utility"))
-        size = at_once(_BATCH_SIZE, self.test.sample_shape)
+        size = batch_size_for(_BATCH_SIZE, self.test.sample_shape)
         with torch.no_grad(), _undisturbed():
             pieces = [
                 reduce(generator.draw(min(size, per_class - start), random, label))
@@ -159,7 +159,7 @@ class UtilityEvaluator:
 
     def _chunks(self, take: Callable[[np.ndarray], torch.Tensor], indices: np.ndarray) -> Iterator[torch.Tensor]:
         """Real samples as the classifier sees them, a few at a time."""
-        size = at_once(_BATCH_SIZE, self.test.sample_shape)
+        size = batch_size_for(_BATCH_SIZE, self.test.sample_shape)
         for start in range(0, len(indices), size):
             with _undisturbed(start):
                 samples = take(indices[start : start + size])

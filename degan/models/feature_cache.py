@@ -17,7 +17,7 @@ import xxhash
 from torch import nn
 
 from degan.errors import UsageError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder
 from degan.utils.locks import NoLocksError, acquire
 
@@ -74,6 +74,6 @@ def _from_folder(images: torch.Tensor, backbone: Callable[[torch.Tensor], torch.
             return safetensors.torch.load(path.read_bytes())[KEY].to(images.device)
         features = backbone(images)
         with contextlib.suppress(OSError):
-            write_whole(path, safetensors.torch.save({KEY: features.cpu().contiguous()}))
+            write_atomically(path, safetensors.torch.save({KEY: features.cpu().contiguous()}))
             path.with_suffix(".lock").unlink()
         return features

@@ -17,7 +17,7 @@ import torch
 from degan.errors import WeightsError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import RESNET, Pretrained, PrivateClassifier, PrivateGenerator, Projected
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ def fetch(name: str) -> Path:
     if not path.exists():
         with locked(path.with_suffix(".lock"), LOCK_TIMEOUT_S, f"fetching {name}"):
             if not path.exists():
-                write_whole(path, _download(name, path.parent))
+                write_atomically(path, _download(name, path.parent))
     return path
 
 

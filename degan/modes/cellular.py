@@ -40,7 +40,7 @@ from degan.research.cellular.coevolution.population import (
     replace,
     tournament,
 )
-from degan.research.cellular.population_trainer import Bench
+from degan.research.cellular.population_trainer import PopulationGan
 from degan.runtime.gan import OPPONENT
 from degan.training.losses import MUSTANGS
 
@@ -51,7 +51,7 @@ class Cellular(OnGraph, zero_copy=True):
     """A cell selects among the GANs of its neighbourhood, trains the clones, and keeps the fitter ones."""
 
     # It holds the individuals. `degan.research.cellular.runner` saves and shows them, and mixes their generators.
-    gan: Bench
+    gan: PopulationGan
     # The settings that the algorithm reads; `degan.settings.schema.modes.cellular` has their defaults.
     population: int
     batches: int

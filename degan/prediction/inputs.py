@@ -18,7 +18,7 @@ import torch
 from degan import user_code
 from degan.data import array_files
 from degan.data.array_files import StoredArray
-from degan.data.custom import given, raw, valid_part
+from degan.data.custom import forms, raw, valid_part
 from degan.data.custom.raw_contents import contents_of
 from degan.data.custom.raw_parts import items_of
 from degan.data.data_set import PARTS
@@ -26,7 +26,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.declared import class_among
 from degan.data.folder import tree
 from degan.data.folder.check import why_unreadable
-from degan.data.folder.tree import File
+from degan.data.folder.tree import ImageFile
 from degan.data.names import few, shown
 from degan.data.npz_arrays import kind_of_key
 from degan.errors import DataError, UsageError
@@ -53,7 +53,7 @@ class _InputFile(NamedTuple):
 
     name: str
     path: Path
-    image: File | None
+    image: ImageFile | None
 
 
 # The name of a sample, and the sample: a tensor, `Arguments`, or an item of a raw dataset.
@@ -207,7 +207,7 @@ class Inputs:
 
     # --- the user's dataset ---------------------------------------------------------------------
 
-    def of_dataset(self, make: user_code.Maker, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
+    def of_dataset(self, make: user_code.DatasetFactory, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
         """The samples of all parts that `dataset(root)` gives for each path. Raises UsageError: it fails."""
         for path in paths:
             name = str(path) if has_prefix else path.resolve().name
@@ -221,11 +221,11 @@ class Inputs:
                 with self._trying(of_item := _joined(name, f"{part}/{number}" if len(parts) > 1 else str(number))):
                     yield of_item, self._item(parts[part], number, of_item)
 
-    def _parts(self, make: user_code.Maker, root: str) -> dict[str, Any]:
+    def _parts(self, make: user_code.DatasetFactory, root: str) -> dict[str, Any]:
         """The parts that have samples. Labels are not read, because new data may have none."""
-        unpack = functools.partial(given.datasets_of, column=NONE) if self._described.sample_shape else raw.datasets_of
+        unpack = functools.partial(forms.datasets_of, column=NONE) if self._described.sample_shape else raw.datasets_of
         made = make(root, PARTS)
-        if len(made) == 1 and isinstance(made[0], Mapping) and set(made[0]) <= set(given.TESTS):
+        if len(made) == 1 and isinstance(made[0], Mapping) and set(made[0]) <= set(forms.TESTS):
             made = [{"train": [], **made[0]}]
         datasets = [dataset for one in made for dataset in unpack(one)]
         parts = dict(zip(PARTS, datasets, strict=False))
@@ -245,7 +245,7 @@ class Inputs:
         if not self._described.sample_shape:
             return user_code.call("dataset", items_of, dataset, [number])[0]
         item = user_code.call("dataset", dataset.__getitem__, number)
-        return self._preprocessor.of_item(given.parted(item, NONE)[0], name)
+        return self._preprocessor.of_item(forms.split_item(item, NONE)[0], name)
 
 
 class _InMemory:

@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 from degan import user_code
-from degan.data.base import Batch, at_once
+from degan.data.base import Batch, batch_size_for
 from degan.data.custom.raw import RawSource
 from degan.data.custom.raw_parts import RawPart
-from degan.data.custom.sample import in_words
+from degan.data.custom.sample import format_shape
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.prediction.inputs import Arguments, Parameters
@@ -95,7 +95,11 @@ class Predictor:
         """A custom network gets no more samples at once than in its training."""
         shape = self.described.sample_shape
         is_custom = isinstance(self._settings.classifier, AnyOwn) or not shape
-        return self._settings.data.batch_size if is_custom else at_once(_BATCH_SIZE, shape if len(shape) == 3 else (1,))
+        return (
+            self._settings.data.batch_size
+            if is_custom
+            else batch_size_for(_BATCH_SIZE, shape if len(shape) == 3 else (1,))
+        )
 
     def parameters(self) -> Parameters:
         """The inputs of a custom model."""
@@ -126,7 +130,7 @@ class Predictor:
             return {PROBABILITIES: description.probabilities_of(named[OUTPUTS], described.outputs).numpy()}
         if named[OUTPUTS].shape[:1] != (len(samples),):
             raise UsageError(
-                f"your model gives {in_words(tuple(named[OUTPUTS].shape)) or 'one number'} for {len(samples)} "
+                f"your model gives {format_shape(tuple(named[OUTPUTS].shape)) or 'one number'} for {len(samples)} "
                 "samples; let it return one row for each, or call it yourself: degan.load(RUN)"
             )
         return {

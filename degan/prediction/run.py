@@ -19,16 +19,16 @@ from rich.console import Console
 from rich.progress import Progress
 
 from degan import user_code
-from degan.data.custom.given import array_of
+from degan.data.custom.forms import array_of
 from degan.data.names import few, shown
 from degan.errors import DataError, UsageError
 from degan.prediction import output
 from degan.prediction.inputs import Arguments, Inputs, NamedSamples
 from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
 from degan.storage.artifacts.as_called import OUTPUTS
-from degan.storage.artifacts.description import Training
+from degan.storage.artifacts.description import TrainingOrigin
 from degan.storage.runs.model_names import Name
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # Without a terminal, the interval between progress lines.
 LINE_S = 10.0
@@ -69,7 +69,7 @@ class Predictions:
         notes: what else the user should know.
     """
 
-    training: Training
+    training: TrainingOrigin
     classes: tuple[str, ...]
     files: list[str] = field(default_factory=list, repr=False)
     predictions: list[str] = field(default_factory=list, repr=False)
@@ -133,7 +133,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
         else:
             write = output.write_table if out.suffix.lower() == ".csv" else output.write_arrays
             out.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(out, lambda file: write(file, batches(), classes))
+            write_atomically(out, lambda file: write(file, batches(), classes))
 
     if kept:
         _keep(result, kept)

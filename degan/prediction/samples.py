@@ -18,14 +18,14 @@ from degan.data import npz
 from degan.data.array_files import StoredArray
 from degan.data.base import resize, to_floats
 from degan.data.custom import sample
-from degan.data.custom.sample import FREE, in_words
+from degan.data.custom.sample import FREE, format_shape
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import medical
-from degan.data.folder.check import Facts, facts_of
+from degan.data.folder.check import ImageMetadata, read_metadata
 from degan.data.folder.parts import BLANK, NO_IMAGE
 from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.source import decode_file
-from degan.data.folder.tree import PILLOW, File
+from degan.data.folder.tree import PILLOW, ImageFile
 from degan.data.npz_arrays import as_volumes
 from degan.data.pixels import COLOUR, CT, FLOATS, INTEGERS, OWN_RANGE, WIDE
 from degan.data.preprocessing import EIGHT_BITS
@@ -55,7 +55,7 @@ class Preprocessor:
         self._remarks, self._left_out = remarks, left_out
         self.has_scaled = False
 
-    def of_file(self, path: Path, file: File, name: str) -> Samples:
+    def of_file(self, path: Path, file: ImageFile, name: str) -> Samples:
         """The image of a file, or each of its frames or slices."""
         if len(self._shape) != 3:
             raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {BY_DATASET}")
@@ -67,7 +67,7 @@ class Preprocessor:
             return
 
         reading = Reading(self._steps.reading or LATEST, self._steps.plane)
-        facts = facts_of(path, file, reading)
+        facts = read_metadata(path, file, reading)
         frames = self._frames(facts, reading, name)
         if not frames:
             return
@@ -79,7 +79,7 @@ class Preprocessor:
 
     def check_array(self, array: StoredArray) -> None:
         """Refuse an array whose rows are not samples."""
-        found = f"{array.key or 'it'} is {in_words(array.shape)} {array.dtype}"
+        found = f"{array.key or 'it'} is {format_shape(array.shape)} {array.dtype}"
         if self._steps.origin == "dataset":
             return
         if len(self._shape) != 3:
@@ -132,8 +132,8 @@ class Preprocessor:
             raise DataError(f"it has {has}, and your dataset gave {had}; give samples as it does, or {BY_DATASET}")
         if sample.common(one.shape, self._shape) != self._shape:
             raise DataError(
-                f"it is {in_words(one.shape)}, and your dataset gave {in_words(self._shape)}; convert it as your "
-                f"dataset does, or {BY_DATASET}"
+                f"it is {format_shape(one.shape)}, and your dataset gave {format_shape(self._shape)}; "
+                f"convert it as your dataset does, or {BY_DATASET}"
             )
         values = np.asarray(one.numbers)
         if not np.isfinite(values).all():
@@ -143,7 +143,7 @@ class Preprocessor:
         self.has_scaled |= kind in self._steps.scales
         return one.tensor(self._shape, self._steps.scales)
 
-    def _frames(self, facts: Facts, reading: Reading, name: str) -> list[int]:
+    def _frames(self, facts: ImageMetadata, reading: Reading, name: str) -> list[int]:
         if not facts.frames:
             self._left_out.add(NO_IMAGE, name)
         elif reading.plane and not reading.is_first and set(facts.planes) - {reading.plane}:
@@ -151,7 +151,7 @@ class Preprocessor:
         self._left_out.add(BLANK, *[name] * len(facts.blank))
         return [number for number in range(facts.frames) if number not in facts.blank]
 
-    def _check(self, facts: Facts, name: str) -> None:
+    def _check(self, facts: ImageMetadata, name: str) -> None:
         """Refuse a file whose pixels would be a guess."""
         steps = self._steps
         if steps.reading is None and facts.is_revised:

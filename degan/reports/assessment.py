@@ -13,9 +13,9 @@ from degan.reports.blocks import Status
 from degan.reports.labels import Labels
 from degan.reports.text import count, duration, many, seconds
 from degan.storage.runs import facts, metrics, symptoms
-from degan.storage.runs.facts import Point
+from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run
-from degan.storage.runs.state import State
+from degan.storage.runs.state import RunState
 
 # Relative tolerance within which two values count as equal. A sampled distance is noisier than an accuracy.
 DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
@@ -33,7 +33,7 @@ class Assessment(NamedTuple):
 IMPROVING = Assessment("still improving", "good")
 
 
-def status_of(run: Run, now: State) -> Status:
+def status_of(run: Run, now: RunState) -> Status:
     step = now.step
     trained_s = facts.seconds(run)
     unit = Labels.of(run.experiment).step
@@ -71,7 +71,9 @@ def assessment_of(run: Run) -> Assessment:
     return of_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)
 
 
-def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None, unit: str = "step") -> Assessment:
+def of_curve(
+    name: str, points: Sequence[EvaluationPoint], chosen: EvaluationPoint | None = None, unit: str = "step"
+) -> Assessment:
     """The trend of the metric `name`. `points` are sorted by step; `chosen` is the best on validation data."""
     if not points:
         return Assessment("quality not measured", "plain")
@@ -99,7 +101,7 @@ def of_curve(name: str, points: Sequence[Point], chosen: Point | None = None, un
     return Assessment(f"no better since {unit} {count(good[0].step)}", "plain")
 
 
-def best_of(name: str, points: Sequence[Point]) -> Point:
+def best_of(name: str, points: Sequence[EvaluationPoint]) -> EvaluationPoint:
     """The earliest point with the best value of the metric `name`; there must be a point."""
     best = min if metrics.is_lower_better(name) else max
     return best(points, key=lambda point: point.value)

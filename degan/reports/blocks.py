@@ -11,7 +11,7 @@ from typing import Literal, TypeAlias
 
 from markupsafe import Markup
 
-from degan.storage.runs.images import Picture
+from degan.storage.runs.images import RunImage
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ class Legend:
 class CaptionedImage:
     """An image with its caption. `anchor` is unique in the page; linking to it enlarges the image."""
 
-    picture: Picture
+    image: RunImage
     anchor: str
     title: str
     remark: str = ""

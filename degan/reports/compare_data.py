@@ -17,8 +17,8 @@ from typing import Any
 from degan.errors import UsageError
 from degan.reports import cross_validation
 from degan.storage.runs import facts
-from degan.storage.runs.facts import Point
-from degan.storage.runs.folder import Run, check_is_one, read_run
+from degan.storage.runs.facts import EvaluationPoint
+from degan.storage.runs.folder import Run, check_single_run, read_run
 from degan.storage.runs.folds import CrossValidation
 
 REPEATS = ("name", "seed")
@@ -36,11 +36,11 @@ class ComparedRun:
     run: Run
     label: str
     settings: dict[str, Any]
-    curves: dict[str, list[Point]]
+    curves: dict[str, list[EvaluationPoint]]
     metric: str | None
 
     @property
-    def points(self) -> list[Point]:
+    def points(self) -> list[EvaluationPoint]:
         """The curve of the row's metric; empty where nothing was measured."""
         return self.curves.get(self.metric, []) if self.metric else []
 
@@ -97,7 +97,7 @@ class Group:
 
     @property
     def counted(self) -> list[ComparedRun]:
-        whole = [entry for entry in self.entries if facts.is_whole(entry.run)] or self.entries
+        whole = [entry for entry in self.entries if facts.has_reached_end(entry.run)] or self.entries
         return [entry for entry in whole if not entry.run.absent] or whole
 
     def spread(self, of: Callable[[ComparedRun], float | None]) -> tuple[float, float, float] | None:
@@ -114,10 +114,10 @@ def read(folders: Sequence[Path]) -> list[ComparedRun]:
     """
     folders = list({path.resolve(): path for path in folders}.values())
     for folder in folders:
-        check_is_one(folder)
+        check_single_run(folder)
     if len(folders) < 2:
         raise UsageError(f"only one run ({folders[0]}); name two or more run folders to compare")
-    runs = [read_run(folder, has_pictures=False) for folder in folders]
+    runs = [read_run(folder, with_images=False) for folder in folders]
     names = [facts.principals(run) for run in runs]
     # The metric that most runs have, so that as many rows as possible can be compared.
     votes = Counter(name for of_run in names for name in of_run)

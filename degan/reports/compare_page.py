@@ -22,9 +22,9 @@ from degan.reports.sections.samples import has_private_reals
 from degan.reports.study.page import stacked
 from degan.reports.text import count, finite, many, octets, or_dash, pretty, short, word
 from degan.storage.runs import facts, images, metrics
-from degan.storage.runs.facts import Point
+from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import REALS
-from degan.storage.runs.images import Picture
+from degan.storage.runs.images import RunImage
 
 # For each dataset: the maximum number of curves (one per line style), and of sample grids.
 MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11
@@ -39,7 +39,7 @@ class Axis:
     """An x axis: its name in the title, a point's position, the tick format and the label."""
 
     over: str
-    x_of: Callable[[Point], float | None]
+    x_of: Callable[[EvaluationPoint], float | None]
     text: Callable[[float], str]
     label: str
     log: bool = False
@@ -112,16 +112,16 @@ def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) 
     paths = [(entry, path) for entry in best_first if (path := images.newest_samples(entry.run.folder))]
     fitting: list[CaptionedImage] = []
     for entry, path in paths[:MAX_IMAGES]:
-        picture = Picture(path.stem, images.whole_png(path))
-        if 0 < len(picture.data) <= budget_bytes:
-            budget_bytes -= len(picture.data)
-            step = "" if picture.step is None else f"step {count(picture.step)}"
+        image = RunImage(path.stem, images.read_png(path))
+        if 0 < len(image.data) <= budget_bytes:
+            budget_bytes -= len(image.data)
+            step = "" if image.step is None else f"step {count(image.step)}"
             value = f"{word(entry.metric)} {or_dash(entry.last, finite)}" if entry.metric else ""
-            fitting.append(CaptionedImage(picture, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
+            fitting.append(CaptionedImage(image, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
     if fitting:
         public = [entry.run.folder for entry, _ in paths if not has_private_reals(entry.run)]
-        reals = next(filter(None, (images.whole_png(folder / REALS) for folder in public)), b"")
-        shown = CaptionedImage(Picture("reals", reals), f"{anchor}-reals", "Real samples")
+        reals = next(filter(None, (images.read_png(folder / REALS) for folder in public)), b"")
+        shown = CaptionedImage(RunImage("reals", reals), f"{anchor}-reals", "Real samples")
         yield Grid([shown if 0 < len(reals) <= budget_bytes else None, *fitting], "pictures")
     if len(fitting) < len(paths):
         yield f"These are the samples of the {len(fitting)} best of {len(paths)} runs; each run's report has its own."
@@ -183,7 +183,7 @@ def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, i
     yield " ".join([*remarks, metrics.kind_of(name).caution]).strip()
 
 
-def _line(points: Sequence[Point], axis: Axis) -> list[svg.Point]:
+def _line(points: Sequence[EvaluationPoint], axis: Axis) -> list[svg.Point]:
     placed = [(x, point.value) for point in points if (x := axis.x_of(point)) is not None]
     return [(x, value if math.isfinite(value) else None) for x, value in placed]
 
@@ -195,7 +195,7 @@ def _axes(entries: Sequence[ComparedRun], name: str) -> list[Axis]:
     rounds = [facts.has_rounds(entry.run) for entry in entries]
     over = "rounds" if all(rounds) else "steps and rounds" if any(rounds) else "steps"
 
-    def time_of(point: Point) -> float | None:
+    def time_of(point: EvaluationPoint) -> float | None:
         return None if point.seconds is None else point.seconds / divisor
 
     return [

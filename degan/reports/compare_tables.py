@@ -12,7 +12,7 @@ from degan.reports.compare_attacks import attacked, attacks_table
 from degan.reports.compare_data import ComparedRun, Group, by_data, cross_validations, differences
 from degan.reports.text import DASH, count, finite, many, octets, or_dash, seconds, short, word
 from degan.storage.runs import facts, metrics
-from degan.storage.runs.facts import Point
+from degan.storage.runs.facts import EvaluationPoint
 
 TextTable = tuple[list[str], list[list[str]]]  # titles, rows of cells
 # The values summarised for each group, in the table and in JSON. Totals over only some workers are omitted.
@@ -26,7 +26,7 @@ SPREADS: dict[str, Callable[[ComparedRun], float | None]] = {
 
 def _steps(entry: ComparedRun) -> str:
     steps = facts.steps(entry.run)
-    if steps is None or facts.is_whole(entry.run):
+    if steps is None or facts.has_reached_end(entry.run):
         return or_dash(steps, count)
     return f"{steps:,} of {entry.run.planned_steps:,}"
 
@@ -74,7 +74,7 @@ def _on_real_data(entry: ComparedRun) -> str:
     return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
-def _of_kind(kind: metrics.Kind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
+def _of_kind(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
     """The columns for the runs whose metric is of this kind."""
 
     def column(title: str, of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
@@ -245,7 +245,7 @@ def _run(entry: ComparedRun) -> dict[str, object]:
         "workers": run.size,
         "seen": run.seen,
         "steps": facts.steps(run),
-        "is_whole": facts.is_whole(run),
+        "is_whole": facts.has_reached_end(run),
         "metric": entry.metric and metrics.plain(entry.metric),
         f"{family}_first": entry.first,
         f"{family}_last": entry.last,
@@ -270,7 +270,7 @@ def _run(entry: ComparedRun) -> dict[str, object]:
     return _finite(row)
 
 
-def _point(name: str, point: Point) -> dict[str, object]:
+def _point(name: str, point: EvaluationPoint) -> dict[str, object]:
     row = {"step": point.step, "seconds": point.seconds, "sent_bytes": point.sent_bytes}
     key = "value" if metrics.is_custom(name) else metrics.parse(name).family
     return _finite({**row, "images": point.images, key: point.value})

@@ -14,10 +14,10 @@ from degan.reports.labels import Labels
 from degan.reports.text import many, or_dash, short, time_unit, whole_or_short
 from degan.storage.runs.facts import ends
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Sample
+from degan.storage.runs.records import SeriesPoint
 
 # The samples of each curve, by the curve's index.
-Series: TypeAlias = Mapping[int, Sequence[Sample]]
+Series: TypeAlias = Mapping[int, Sequence[SeriesPoint]]
 
 # With more workers, a chart shows their median and the band from minimum to maximum.
 CURVES_UP_TO = 12
@@ -134,9 +134,9 @@ def coincide(series: Series) -> bool:
     return max(max(values) - min(values) for values in shared) <= COINCIDENCE * (max(every) - min(every))
 
 
-def band(series: Series) -> tuple[list[Sample], list[Spread]]:
+def band(series: Series) -> tuple[list[SeriesPoint], list[Spread]]:
     """Summarise many curves by the median, the minimum and the maximum at each step."""
-    noted: dict[int, list[Sample]] = {}
+    noted: dict[int, list[SeriesPoint]] = {}
     for curve in series.values():
         for sample in curve:
             noted.setdefault(sample.step, []).append(sample)
@@ -149,7 +149,7 @@ def band(series: Series) -> tuple[list[Sample], list[Spread]]:
         values = [sample.value for sample in samples if sample.value is not None]
         seconds = [sample.seconds for sample in samples if sample.seconds is not None]
         at_s = statistics.median(seconds) if seconds else None
-        medians.append(Sample(step, at_s, statistics.median(values) if values else None))
+        medians.append(SeriesPoint(step, at_s, statistics.median(values) if values else None))
         if values:
             spread.append(Spread(step, at_s, min(values), max(values)))
     return medians, spread

@@ -15,10 +15,10 @@ from degan.reports.text import dotted, finite, many, octets, or_dash, short, wor
 from degan.settings.schema.data import POINTS
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.state import State
+from degan.storage.runs.state import RunState
 
 
-def row_of(name: str, run: Run, now: State) -> Markup:
+def row_of(name: str, run: Run, now: RunState) -> Markup:
     """Render the cells. `name` identifies the run in the list and in its URL."""
     metric = facts.principal(run) or ""
     points = facts.curve(run, metric)
@@ -30,15 +30,15 @@ def row_of(name: str, run: Run, now: State) -> Markup:
         last = best = (span[-1] if metrics.is_lower_better(metric) else span[0]) if span else None
         points = []
     data = run.experiment.data.name if run.experiment else ""
-    picture = images.newest_samples(run.folder)
+    image = images.newest_samples(run.folder)
     sent = facts.total(run, "sent_bytes")
     html = render(
         "row.html",
         name=name,
         summary=dotted(run.mode, data, many(run.size, Labels.of(run.experiment).worker)),
-        picture=picture and picture.stem,
+        image=image and image.stem,
         is_plot=data in POINTS,
-        curve=_small_curve(points) if picture is None else "",
+        curve=_small_curve(points) if image is None else "",
         status=status_of(run, now),
         metric=word(metric) if metric else "",
         last=(last, or_dash(last, finite)),
@@ -49,7 +49,7 @@ def row_of(name: str, run: Run, now: State) -> Markup:
     return Markup(html)
 
 
-def _small_curve(points: list[facts.Point]) -> Markup:
+def _small_curve(points: list[facts.EvaluationPoint]) -> Markup:
     """The thumbnail of a run without samples."""
     line = [(point.step, point.value if math.isfinite(point.value) else None) for point in points]
     curves = [(0, "quality", line)]

@@ -19,7 +19,7 @@ from markupsafe import Markup, escape
 from degan.errors import UsageError
 from degan.reports import svg
 from degan.reports.blocks import Block
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
@@ -44,7 +44,7 @@ def write_page(path: Path, html: str) -> None:
         raise UsageError(f"cannot write {path}: it is a folder; name a file")
     try:
         # The name of a folder need not be UTF-8.
-        write_whole(path, html.encode(errors="backslashreplace"))
+        write_atomically(path, html.encode(errors="backslashreplace"))
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror or error}") from None
 

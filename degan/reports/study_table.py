@@ -17,10 +17,10 @@ from degan.reports import text, verdict_text
 from degan.settings import Experiment
 from degan.storage.runs import facts, metrics, outgoing
 from degan.storage.runs.provenance import BEST
-from degan.storage.runs.records import Records, whole
-from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, Site, Study, final_step, vote
+from degan.storage.runs.records import Records, as_count
+from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, SiteRecord, Study, final_step, vote
 from degan.storage.runs.verdict import Comparison
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILES = ("table.md", "table.tex", "table.csv")
 MAX_METRICS = 3
@@ -85,7 +85,7 @@ class StudyTable:
     def write(self, folder: Path, stem: str = "table") -> None:
         """Write the formats of `FILES`. Raises OSError."""
         for name, content in zip(FILES, (self.markdown(), self.latex(), self.csv()), strict=True):
-            write_whole(folder / (stem + Path(name).suffix), content)
+            write_atomically(folder / (stem + Path(name).suffix), content)
 
 
 def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
@@ -177,7 +177,7 @@ def protected_by(settings: Experiment) -> str:
 
 def _cautions(study: Study) -> list[str]:
     """One sentence for each reason why sites have no results, or results that could not be verified."""
-    reasons: dict[str, Callable[[Site], bool]] = {
+    reasons: dict[str, Callable[[SiteRecord], bool]] = {
         "An error has ended {}; the site's own log has the cause.": lambda site: site.state == "failed",
         "The records of {} are of other settings, code or seats, and are left out; send new invitations.": (
             lambda site: site.state == OTHER_SETTINGS
@@ -197,7 +197,7 @@ def _named(name: str) -> dict[str, TableCell]:
     return {"site": TableCell(name, {"site": name})}
 
 
-def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[str, TableCell]:
+def _at_best(records: Records, site: SiteRecord, unit: str, best: int | None) -> dict[str, TableCell]:
     """The main metric of the best round's model, on the site's test data."""
     name = facts.principal(records) or ""
     value = records.measures.get(name, {}).get(site.worker, {}).get(best or 0)
@@ -207,7 +207,7 @@ def _at_best(records: Records, site: Site, unit: str, best: int | None) -> dict[
     return {f"best {unit}": TableCell(shown, {f"best_{unit}": value})}
 
 
-def _of_site(site: Site, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
+def _of_site(site: SiteRecord, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
     report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
     row = _named(site.name) | {"state": TableCell(site.state + where, {"state": site.state, "step": site.step})}
@@ -220,10 +220,10 @@ def _of_site(site: Site, unit: str, last: int, sends_report: bool) -> dict[str, 
     return row
 
 
-def _of_metrics(records: Records, names: Sequence[str], site: Site) -> dict[str, TableCell]:
+def _of_metrics(records: Records, names: Sequence[str], site: SiteRecord) -> dict[str, TableCell]:
     row = {}
     line = records.details.get(names[0], {}).get(site.worker, {}) if names else {}
-    if line.get("step") and (cases := whole(line.get("cases"))):
+    if line.get("step") and (cases := as_count(line.get("cases"))):
         row["test samples"] = TableCell(text.count(cases), {"test_samples": cases})
     for name in names:
         shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short

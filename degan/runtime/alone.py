@@ -9,12 +9,12 @@ from degan.data.base import Batch
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.mode import Arrays, Load, Runner
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
-from peers.types import Company
+from peers.bus.interface import Bus
+from peers.types import MembershipView
 
 
 class AloneRunner(Runner):
@@ -42,8 +42,8 @@ class AloneRunner(Runner):
         return cls(context.settings, context.worker, context.learner, context.log)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
-        return Needs(vector_bytes=4 * learner.size)
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+        return Requirements(vector_bytes=4 * learner.size)
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
         step = checkpoints[-1] if checkpoints else 0
@@ -70,8 +70,8 @@ class AloneRunner(Runner):
     def is_stopping(self, step: int) -> bool:
         return self._stop_at is not None and step >= self._stop_at
 
-    def company(self) -> Company:
-        return Company((), (), False)
+    def company(self) -> MembershipView:
+        return MembershipView((), (), False)
 
     def is_first(self) -> bool:
         return self._worker == 0

@@ -24,7 +24,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.local import Local
 from degan.training import initial_weights
 from degan.training.names import CLASSIFIER
-from degan.training.random_generators import OwnGenerator, seeded
+from degan.training.random_generators import WorkerRandomState, seeded
 from degan.training.schedule import share
 from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_seeded, spawn_seed
@@ -135,7 +135,7 @@ def _fit(
     """
     shard, batches = shard.rewound(), max(due)
     # Workers that are threads of one process take turns after each batch.
-    generator = OwnGenerator(spawn_seed(settings.seed, "global", worker), learner.device)
+    generator = WorkerRandomState(spawn_seed(settings.seed, "global", worker), learner.device)
     learner.wrap(generator.hold)
     generator.hold(shard)
     learner.adapt_to(shard)

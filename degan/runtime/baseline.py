@@ -64,7 +64,7 @@ def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | 
 
 
 @dataclass(frozen=True)
-class Judge:
+class VerdictEvaluator:
     """Computes one worker's verdict, for settings to which `why_not` has no objection.
 
     Attributes:

@@ -12,14 +12,14 @@ import msgpack
 
 import degan.settings
 from degan.runtime.gate import Gate
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
@@ -27,7 +27,7 @@ from peers.chaos.attacks import Attack
 from peers.chaos.faults import VARIABLE, WIRE_HOOKS, Faults, attack_of
 from peers.chaos.faulty_bus import FaultyBus, inject
 from peers.doctor.checkup import admit
-from peers.doctor.node import Visit
+from peers.doctor.node import NodeRequirements
 from peers.session.lease import heartbeat_s
 from peers.session.processes import is_dead
 from peers.vectors.graph import build
@@ -46,7 +46,7 @@ def open_bus(
     worker: int,
     log: Callable[[str], None],
     may_take_over: bool = False,
-    needs: Needs | None = None,
+    needs: Requirements | None = None,
     peers: Sequence[int] | None = None,
     later: Sequence[int] = (),
     home: Path | None = None,
@@ -100,7 +100,7 @@ def open_bus(
 
 
 def open_briefly(
-    settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.Kind] = ()
+    settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.MessageKind] = ()
 ) -> Gate:
     """A bus to this worker's own Redis for a few commands outside of the training; it follows nobody.
 
@@ -132,13 +132,13 @@ def _new_incarnation(settings: Experiment) -> str:
 def visit_of(
     settings: Experiment,
     url: str,
-    needs: Needs,
+    needs: Requirements,
     is_own: bool,
     access: Access,
     run_key: bytes | None,
     followed: int | None = None,
     worker: int | None = None,
-) -> Visit:
+) -> NodeRequirements:
     """What to check at the node with this URL: the workers that share it, and their requirements.
 
     Args:
@@ -152,7 +152,7 @@ def visit_of(
     readers = settings.workers - (len(workers) == 1)
     if followed is not None:
         readers = min(readers, followed * len(workers))
-    return Visit(
+    return NodeRequirements(
         url=url,
         run=settings.name,
         workers=workers,

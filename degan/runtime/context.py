@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from degan.data.shard import Shard
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
@@ -32,7 +32,7 @@ class Context(NamedTuple):
         is_leaving: whether this worker has been asked to end.
         tell: called with what the mode does after the last step, for the progress line.
         attack: makes this worker byzantine; None for what `DEGAN_FAULTS` asks.
-        site: with `privacy.epsilon` the `degan.research.privacy.site.Site`, whose module loads scipy.
+        site: with `privacy.epsilon` the `degan.research.privacy.site.PrivateSite`, whose module loads scipy.
     """
 
     settings: Experiment
@@ -43,7 +43,7 @@ class Context(NamedTuple):
     log: Callable[[str], None]
     may_take_over: bool = False
     checks_nodes: bool = False
-    needs: Needs | None = None
+    needs: Requirements | None = None
     home: Path | None = None
     evaluator: Evaluator | TaskEvaluator | None = None
     shard: Shard | None = None

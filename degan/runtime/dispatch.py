@@ -6,12 +6,12 @@ from degan.research.cellular.runner import CellsRunner
 from degan.runtime.alone import AloneRunner
 from degan.runtime.context import Context
 from degan.runtime.mode import Runner
-from degan.runtime.needs import Needs
 from degan.runtime.on_all.runner import AllRunner
 from degan.runtime.on_end.one_shot import OneShotRunner
 from degan.runtime.on_end.runner import EndRunner
 from degan.runtime.on_graph.runner import GraphRunner
 from degan.runtime.on_rounds.runner import RoundsRunner
+from degan.runtime.requirements import Requirements
 from degan.runtime.unshared import as_run
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
@@ -60,7 +60,7 @@ def check(settings: Experiment) -> None:
     runner_of(settings.mode).check(settings)
 
 
-def needs(settings: Experiment, learner: Learner) -> Needs:
+def needs(settings: Experiment, learner: Learner) -> Requirements:
     """As `Runner.needs`."""
     settings = as_run(settings, learner)
     return runner_of(settings.mode).needs(settings, learner)

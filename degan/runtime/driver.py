@@ -25,7 +25,7 @@ from degan import HOME, user_code
 from degan.algorithms import Algorithm, AllExchange, GraphExchange, OnEnd, OnRounds, Provided, Received, Vectors
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.research.cellular.population_trainer import Bench
+from degan.research.cellular.population_trainer import PopulationGan
 from degan.runtime.algorithm_state import FORMS, AlgorithmState, encoded
 from degan.runtime.gan import Gan
 from degan.runtime.training import Training
@@ -37,7 +37,7 @@ from degan.utils.seeds import spawn_seed
 from peers.errors import PeersError
 
 if TYPE_CHECKING:
-    from degan.runtime.on_rounds.selection import Choices
+    from degan.runtime.on_rounds.selection import CohortPolicy
 
 # How often an algorithm may call an exchange again after the step has been interrupted.
 MOST_REFUSED = 1000
@@ -89,7 +89,7 @@ class Driver:
     ):
         self.training, self._name = training, settings.mode.algorithm
         self.seed = spawn_seed(settings.seed, "algorithm", worker)
-        self._sampler: Choices | None = None
+        self._sampler: CohortPolicy | None = None
         self._settings = settings
         self._failure: Exception | None = None
         self._refused = 0
@@ -136,7 +136,7 @@ class Driver:
         self.training.writes.before_change()
         self.training.writes.sees_changes = False
         if self._settings.mode.traits.evolves:
-            return Bench(self._settings, self.training, self.algorithm.worker)
+            return PopulationGan(self._settings, self.training, self.algorithm.worker)
         return Gan(self._settings, self.training)
 
     # --- calls --------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ class Driver:
         self.training.variances.warn()
         return self.training.losses
 
-    def choose(self, live: list[int], sampler: Choices | None = None) -> list[int]:
+    def choose(self, live: list[int], sampler: CohortPolicy | None = None) -> list[int]:
         """Call `OnRounds.choose`, whose default draws from the sampler; without one it takes all."""
         self._sampler = sampler
         with self._calling():

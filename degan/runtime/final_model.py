@@ -28,10 +28,10 @@ from degan.storage.runs import attendance, provenance
 from degan.storage.runs.provenance import NOTHING, Mark, Model, Provenance, Vote
 from degan.training import names
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
 from peers.session.states import Vectors, fetch_state, layout_of, post_state, read_state
-from peers.types import Posted, Sought
+from peers.types import PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.header import decode_header
 from peers.wire.layout import WholeVectors
@@ -51,14 +51,14 @@ class StopRequestedError(PeersError):
     """A site was asked to stop while it was waiting."""
 
 
-class Taken(NamedTuple):
+class ModelOrigin(NamedTuple):
     """The origin of a fetched final model: the worker that published it, and the steps that it trained alone."""
 
     giver: int
     alone_steps: int
 
 
-class Form(NamedTuple):
+class NetworkShape(NamedTuple):
     """The shapes that the networks were built for; `blueprint` is `Learner.blueprint`."""
 
     sample_shape: tuple[int, ...]
@@ -66,13 +66,13 @@ class Form(NamedTuple):
     blueprint: bytes = b""
 
 
-class Left(NamedTuple):
+class PublishedState(NamedTuple):
     """A state that a site has published in a slot of the relay, with its vectors still encoded."""
 
     worker: int
     fingerprint: bytes
-    form: Form
-    posted: Posted
+    form: NetworkShape
+    posted: PostedRound
 
 
 class OfferedModel(NamedTuple):
@@ -89,7 +89,7 @@ class Rebuilt(NamedTuple):
     """A model in networks that were built for it."""
 
     learner: Learner
-    form: Form
+    form: NetworkShape
     weights: str
     alone_steps: int
 
@@ -276,7 +276,7 @@ def take(
     facts: dict[str, Any],
     prepare: Callable[[], object] | None = None,
     board: str = BOARD,
-) -> Taken | None:
+) -> ModelOrigin | None:
     """Load the model on which the finished workers agree; None where no worker offers it.
 
     This worker's own earlier incarnation may have left it.
@@ -317,20 +317,20 @@ def take_from(
     learner: Learner,
     prepare: Callable[[], object] | None,
     board: str = BOARD,
-) -> Taken | None:
+) -> ModelOrigin | None:
     """As `take`, from the first of these workers and incarnations that has left a model with this fingerprint."""
     offers = _offers(bus, settings, givers, layout_of(digest, _sizes(learner)), board)
     return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
 
 
-def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] | None) -> Taken | None:
+def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] | None) -> ModelOrigin | None:
     try:
         if prepare is not None:
             prepare()
         learner.load(offer.vectors, offer.counters)
     except ValueError:
         return None
-    return Taken(offer.worker, offer.alone_steps)
+    return ModelOrigin(offer.worker, offer.alone_steps)
 
 
 def _offers(
@@ -339,7 +339,7 @@ def _offers(
     """The intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in givers.items():
         try:
-            found = fetch_state(bus, layout, worker, Sought(incarnation, 0, 0, board))
+            found = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
             offer = None if found is None else _offer(settings, worker, *found)
         except (BusError, *MALFORMED):
             continue
@@ -409,7 +409,7 @@ def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
 
 
 def rebuild(
-    bus: Bus, settings: Experiment, build: Callable[[Form], Learner], votes: Vote, board: str = BOARD
+    bus: Bus, settings: Experiment, build: Callable[[NetworkShape], Learner], votes: Vote, board: str = BOARD
 ) -> Rebuilt | None:
     """The model that the vote accepts; None where no site offers it.
 
@@ -419,8 +419,8 @@ def rebuild(
     """
     found = of_experiment(bus, settings)
     errors = list[Exception]()
-    learners: dict[Form, Learner] = {}
-    forms: dict[int, Form] = {}
+    learners: dict[NetworkShape, Learner] = {}
+    forms: dict[int, NetworkShape] = {}
 
     def read(slot: int) -> OfferedModel | None:
         try:
@@ -445,25 +445,28 @@ def rebuild(
     return Rebuilt(learners[form], form, offer.weights, offer.alone_steps)
 
 
-def vectors_of(left: Left, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
+def vectors_of(left: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
     """The vectors and values of a model with this fingerprint and these networks. Raises MessageError."""
     layout = layout_of(digest, _sizes(learner))
     return read_state(layout, left.posted, layout.kinds, BufferPool())
 
 
-def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> Left | None:
+def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
     """The state that a finished site has left on a board; None for none. Raises as `rebuild`."""
-    posted = bus.fetch(slot, Sought(incarnation, 0, 0, board), sys.maxsize)
+    posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
     if posted is None or not posted.entries:
         return None
 
     # The mark vouches for the settings. The fingerprint also covers facts of the data, which only sites know.
     theirs = decode_header(posted.entries[0].header).f
-    _, values = read_state(layout_of(theirs, {}), Posted(posted.round, posted.entries[:1]), (), BufferPool())
+    _, values = read_state(layout_of(theirs, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool())
     if "sample_shape" not in values:
         raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
-    return Left(
-        slot, theirs, Form(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")), posted
+    return PublishedState(
+        slot,
+        theirs,
+        NetworkShape(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")),
+        posted,
     )
 
 
@@ -479,7 +482,7 @@ def _is_training(bus: Bus) -> bool:
     return False
 
 
-class Watch:
+class FinishWatch:
     """Ends the wait of a worker, which may last for days, when the run has finished or was stopped.
 
     Create it before calling `take`, so that it does not miss a result that arrives in between.

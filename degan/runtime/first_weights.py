@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 
 from degan.storage.runs.provenance import INITIAL
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError
 from peers.session.states import POLL_S, fetch_state, layout_of, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 
 
 class FirstWeights:
@@ -38,7 +38,7 @@ class FirstWeights:
         """Load the weights from one of these incarnations; returns whether one has them. Raises MessageError."""
         for peer, incarnation in sorted(peers.items()):
             with contextlib.suppress(BusError):
-                if found := fetch_state(self._bus, self._layout, peer, Sought(incarnation, 0, 0, INITIAL)):
+                if found := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):
                     self._learner.load(found[0], found[1].get("counters", {}))
                     return True
         return False

@@ -33,9 +33,9 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs import outgoing, outgoing_fields, provenance
-from degan.storage.runs.audit_log import Record
+from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import SetupError
 from peers.session.processes import pseudonym
 from peers.session.states import FACTS
@@ -82,7 +82,7 @@ class UnlistedError(SetupError):
 
 
 class Gate:
-    """A `peers.bus.door.Bus` that checks and records all that leaves. Thread-safe.
+    """A `peers.bus.interface.Bus` that checks and records all that leaves. Thread-safe.
 
     Args:
         bus: the wrapped bus; closed by `close`.
@@ -93,14 +93,16 @@ class Gate:
         RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
     """
 
-    def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None, kinds: Iterable[outgoing.Kind] = ()):
+    def __init__(
+        self, bus: Bus, settings: Experiment, home: Path | None = None, kinds: Iterable[outgoing.MessageKind] = ()
+    ):
         self._bus, self._mode = bus, settings.mode
         kinds = kinds or outgoing.sent_in(settings)
         self._allowed = {name: kind.words(settings) for kind in kinds for name in kind.names}
         self._agreed_settings = frozenset(between_workers(settings))
         self._has_secure_sum = settings.privacy.has_secure_sum
         self._hides_host, self._hides_start = bool(settings.seats), settings.has_epsilon
-        self._record = Record(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
+        self._record = AuditLog(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._news = b""
         self._provenance = provenance.of(settings, bus.worker) if settings.security.study else None
 

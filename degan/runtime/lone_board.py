@@ -19,11 +19,11 @@ from degan.runtime.connect import BRIEF_S, agreement, fingerprint
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, PeersError
 from peers.session.lease import heartbeat_s
 from peers.session.states import fetch_state, layout_of, post_state
-from peers.types import Lease, Sought
+from peers.types import Lease, RoundQuery
 
 # The poll interval grows from the first to the second.
 FIRST_POLL_S, LAST_POLL_S = 0.02, 1.0
@@ -132,7 +132,7 @@ class LoneBoard:
         with contextlib.suppress(BusError, *final_model.MALFORMED):
             incarnation = self._bus.last(worker)
             if found := incarnation and fetch_state(
-                self._bus, self._layout, worker, Sought(incarnation, 0, None, LONE_STATE)
+                self._bus, self._layout, worker, RoundQuery(incarnation, 0, None, LONE_STATE)
             ):
                 return incarnation, found[1]["state"], found[1]["beat"]
         return "", None, None

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from degan.runtime.connect import fingerprint, places, skips_failed_workers
 from degan.runtime.context import Context
-from degan.runtime.final_model import Watch
+from degan.runtime.final_model import FinishWatch
 from degan.runtime.first_weights import FirstWeights
 from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
@@ -21,16 +21,16 @@ from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.training.summed import Summed
 from degan.utils.command_names import INVITED
 from degan.utils.service_terms import absent_workers
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.exchange.exchange import Exchange
 from peers.neighbours.neighbours import Neighbours
 from peers.options import Options
-from peers.rounds.rounds import Rounds
+from peers.rounds.rounds import LeaderRounds
 from peers.session.lease import LeaseKeeper
-from peers.session.meet import Rendezvous, Start
+from peers.session.rendezvous import Rendezvous, Start
 
-Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | Rounds)
+Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | LeaderRounds)
 
 
 def changed_at_site(settings: Experiment) -> list[str] | None:
@@ -102,7 +102,7 @@ class Meeting(Generic[Pattern]):
             places=places(settings),
             workers=None if follows_all else settings.workers,
             peers=near,
-            watch=Watch(bus, settings) if is_awaited or settings.security.study else tuple,
+            watch=FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple,
             changed=changed_at_site(settings),
             absent=bus.with_notice if skips_failed_workers(settings) else absent_workers,
         )

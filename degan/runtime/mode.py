@@ -11,11 +11,11 @@ import numpy as np
 from degan.data.base import Batch
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
-from peers.types import Company
+from peers.bus.interface import Bus
+from peers.types import MembershipView
 
 Arrays = dict[str, np.ndarray]
 # Loads the checkpoint of a step into the worker's learner and shard; returns the mode's arrays and values in it.
@@ -69,7 +69,7 @@ class Mode(Protocol):
     def is_stopping(self, step: int) -> bool:
         """Whether the workers stop after `step`."""
 
-    def company(self) -> Company:
+    def company(self) -> MembershipView:
         """The peers that are here, and those that are lost; called after each step."""
 
     def is_first(self) -> bool:
@@ -115,7 +115,7 @@ class Runner(Mode):
 
     @classmethod
     @abstractmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         """What a worker needs from its node and the wire. Raises UsageError: the algorithm fails."""
 
     @classmethod

@@ -10,8 +10,8 @@ from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting, Pattern
 from degan.runtime.mode import Runner
 from degan.training.protocol import Counters, Vectors
-from peers.bus.door import Bus
-from peers.types import Company
+from peers.bus.interface import Bus
+from peers.types import MembershipView
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
@@ -59,7 +59,7 @@ class PeerRunner(Runner, Generic[Pattern]):
         stop_at = self.stop_at
         return stop_at is not None and step >= stop_at
 
-    def company(self) -> Company:
+    def company(self) -> MembershipView:
         return self.meeting.pattern.roster.company(self._settings.run.steps * self.rounds_a_step)
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ from degan.models.private_generator import Generator
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.generator_recipe import GeneratorRecipe
 from degan.research.privacy.recipe import PrivateRecipe, State
-from degan.research.privacy.site import Site
+from degan.research.privacy.site import PrivateSite
 from degan.settings.private_defaults import SPARE_ROUNDS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import PrivateGenerator
@@ -53,11 +53,11 @@ def sizes_of(recipe: PrivateRecipe, model_size: int) -> tuple[dict[str, int], di
 class PrivateRounds(OnRounds):
     """Runs a recipe; the runner provides `site`."""
 
-    site: Site | None = None
+    site: PrivateSite | None = None
     _answered: tuple[bytes, np.ndarray] | None = None
 
     @property
-    def _site(self) -> Site:
+    def _site(self) -> PrivateSite:
         if self.site is None:
             raise UsageError("privacy.epsilon: a simulation keeps no ledger; train with `degan local`")
         return self.site

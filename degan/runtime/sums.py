@@ -26,11 +26,11 @@ from degan.runtime.final_model import StopRequestedError
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
 from degan.utils.service_terms import absent_workers
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, MessageError
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.session.states import fetch_state, layout_of, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 
 # The board of the total. That of a term has a dot and its worker's number appended.
 BOARD = "sums"
@@ -188,7 +188,7 @@ class SumOverSites:
     def _read(self, peer: int, board: str) -> tuple[np.ndarray, dict[str, Any]] | None:
         """The values and the fields of a peer's board; None while they cannot be read. Raises UsageError."""
         try:
-            found = fetch_state(self._bus, self._layout, peer, Sought(self._incarnations[peer], 0, 0, board))
+            found = fetch_state(self._bus, self._layout, peer, RoundQuery(self._incarnations[peer], 0, 0, board))
         except (BusError, MessageError):
             return None
         if found is None:

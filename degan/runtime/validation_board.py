@@ -19,13 +19,13 @@ import msgspec
 from degan.runtime.connect import fingerprint
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.choice import Choice, Figure
+from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.provenance import VALIDATION
 from degan.storage.runs.verdict import Count
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 from peers.session.states import fetch_state, layout_of, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 
 # The poll interval grows from the first to the second.
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
@@ -43,8 +43,8 @@ class ValidationPost(msgspec.Struct, frozen=True):
     """
 
     step: Count
-    choice: Choice
-    figures: list[Figure] = []
+    choice: BestRoundChoice
+    figures: list[ValidationScore] = []
     heard: frozenset[Count] = frozenset()
     awaited: frozenset[Count] = frozenset()
 
@@ -69,14 +69,14 @@ class ValidationBoard:
         # With these settings every worker has a board, or is about to.
         self._are_all_in = bool(settings.data.validation or settings.run.patience)
 
-    def begin(self, step: int, choice: Choice, has_figures: bool) -> None:
+    def begin(self, step: int, choice: BestRoundChoice, has_figures: bool) -> None:
         """Let the others wait for this worker from the round after `step` on. Raises BusError."""
         if has_figures or self._are_all_in:
             self._post(ValidationPost(step, choice, heard=frozenset([self._bus.worker])))
             for peer, is_live in self._peers().items():
                 self._read(peer, is_live)
 
-    def judge(self, step: int, choice: Choice, figure: Figure | None) -> Choice:
+    def judge(self, step: int, choice: BestRoundChoice, figure: ValidationScore | None) -> BestRoundChoice:
         """The choice after the round of `step`; `choice` itself where nobody has validation data. Raises BusError."""
         if self._posted is None and (self._settings.deals_samples or not self._has_anybody_posted()):
             return choice
@@ -158,7 +158,9 @@ class ValidationBoard:
         try:
             incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
             self._met[peer] = incarnation
-            found = incarnation and fetch_state(self._bus, self._layout, peer, Sought(incarnation, 0, None, VALIDATION))
+            found = incarnation and fetch_state(
+                self._bus, self._layout, peer, RoundQuery(incarnation, 0, None, VALIDATION)
+            )
             return msgspec.msgpack.decode(found[1]["post"], type=ValidationPost) if found else None
         except (BusError, MessageError, msgspec.MsgspecError, KeyError, TypeError):
             return None
@@ -170,6 +172,6 @@ class ValidationBoard:
             self._posted = post
 
 
-def _named_as(choice: Choice, other: Choice) -> Choice:
+def _named_as(choice: BestRoundChoice, other: BestRoundChoice) -> BestRoundChoice:
     """`choice` with the metric's name and direction, which a worker without validation data does not know."""
     return msgspec.structs.replace(choice, metric=other.metric, better=other.better)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterable, Iterator
 
-from degan.settings.syntax_trees import CONTRACT, Class, find
+from degan.settings.syntax_trees import CONTRACT, ClassSource, find
 from degan.utils.spelling import near
 
 ALGORITHMS = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
@@ -23,7 +23,7 @@ UNSEEN = {"setattr", "vars", "__dict__", "__getattr__", "__getattribute__", "__s
 ALIKE = 0.81
 
 
-def check(one: Class, settings: set[str], inherited: set[str]) -> None:
+def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
     """Refuse an algorithm with such a mistake.
 
     Args:
@@ -43,7 +43,7 @@ def check(one: Class, settings: set[str], inherited: set[str]) -> None:
     known = one.contract() | inherited
     for name, line in one.members():
         if name not in known | read and (right := near(name, known, ALIKE)):
-            raise one.misfit(line, f"nothing reads this name; did you mean {right}?", name)
+            raise one.error_at(line, f"nothing reads this name; did you mean {right}?", name)
     known |= settings | {name for node in nodes for name in _bound(node)} | set(dir(object))
     for each in family:
         if each is None or each.is_of_degan:
@@ -52,36 +52,36 @@ def check(one: Class, settings: set[str], inherited: set[str]) -> None:
             if attribute.attr not in known:
                 right = near(attribute.attr, {name for name in known if not name.startswith("_")})
                 hint = f"; did you mean {right}?" if right else ""
-                raise each.misfit(attribute, f"there is no such attribute{hint}", attribute.attr)
+                raise each.error_at(attribute, f"there is no such attribute{hint}", attribute.attr)
 
 
-def _check_settings(family: Iterable[Class | None], settings: set[str]) -> None:
+def _check_settings(family: Iterable[ClassSource | None], settings: set[str]) -> None:
     """Refuse a method or an assigned attribute that has the name of a setting. Raises UsageError."""
     for each in family:
         if each is None or each.is_of_degan:
             continue
         for name, line in each.members():
             if name in settings and isinstance(line, ast.FunctionDef):
-                raise each.misfit(line, "a setting has this name; choose another one for the method", name)
+                raise each.error_at(line, "a setting has this name; choose another one for the method", name)
         for attribute in _of_self(each):
             if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):
                 problem = "this is a setting, which is read-only; keep changing state under another name"
-                raise each.misfit(attribute, problem, attribute.attr)
+                raise each.error_at(attribute, problem, attribute.attr)
 
 
-def check_base(one: Class) -> None:
+def check_base(one: ClassSource) -> None:
     """Refuse a class that uses the algorithm interface but has no base class. Raises UsageError."""
     contract = {name for each in ALGORITHMS if (base := find(CONTRACT, each)) for name, _ in base.members()}
     own = {name for node in ast.walk(one.tree) for name in _bound(node)}
     if not one.node.bases and any(attribute.attr in contract - own for attribute in _of_self(one)):
-        raise one.misfit(
+        raise one.error_at(
             one.node,
             f"derives from nothing; write class {one.node.name}(OnGraph), or another one of "
             f"{', '.join(ALGORITHMS)}, and import it from degan.algorithms",
         )
 
 
-def _of_self(one: Class) -> Iterator[ast.Attribute]:
+def _of_self(one: ClassSource) -> Iterator[ast.Attribute]:
     """The accesses to attributes of `self` in the methods of a class."""
     for method in one.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:

@@ -18,7 +18,7 @@ from degan.settings.renamed import GONE, KEYS
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import Class
+from degan.settings.syntax_trees import ClassSource
 from degan.settings.validation import converted, field_types
 
 # The types that a custom setting may have.
@@ -34,7 +34,7 @@ PROVIDED = {"layers", "samples", "lr", "in_degree", "out_degree"}
 DECLARATIONS = "search_space", "keep_local", "mixes_generators"
 
 
-def fields_of(one: Class, parent: type[ModeSettings]) -> Iterator[tuple[str, Any] | tuple[str, Any, Any]]:
+def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[str, Any] | tuple[str, Any, Any]]:
     """The settings that a class declares: name, type, and the default if there is one."""
     inherited = dict(field_types(parent))
     if issubclass(parent, PartialExchange) and (exchanged := _exchanged(one)):
@@ -52,14 +52,14 @@ def fields_of(one: Class, parent: type[ModeSettings]) -> Iterator[tuple[str, Any
             case ast.Assign(targets=targets):
                 names = [node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)]
                 if several := [name for name in names if name in inherited]:
-                    raise one.misfit(line, "is a setting; give each setting a line of its own", several[0])
+                    raise one.error_at(line, "is a setting; give each setting a line of its own", several[0])
                 continue
             case _:
                 continue
         yield (name, kind) if value is None else (name, kind, _default(one, line, name, kind, value))
 
 
-def declarations_of(one: Class) -> dict[str, Any]:
+def declarations_of(one: ClassSource) -> dict[str, Any]:
     """The class attributes that override attributes of `ModeSettings`. Raises UsageError."""
     types = {"keep_local": tuple[str, ...], "mixes_generators": bool}
     return {
@@ -69,23 +69,23 @@ def declarations_of(one: Class) -> dict[str, Any]:
     }
 
 
-def _exchanged(one: Class) -> str:
+def _exchanged(one: ClassSource) -> str:
     """What an `OnAll` algorithm exchanges; "" if its source calls neither method, or both."""
     attributes = {node.attr for node in ast.walk(one.node) if isinstance(node, ast.Attribute)}
     exchanged = [value for method, value in EXCHANGED.items() if method in attributes]
     return exchanged[0] if len(exchanged) == 1 else ""
 
 
-def _check_name(one: Class, line: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
+def _check_name(one: ClassSource, line: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
     """Refuse a setting whose name is already in use. Raises UsageError."""
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
-        raise one.misfit(line, fix, name)
+        raise one.error_at(line, fix, name)
     if name in one.contract() - PROVIDED or name == "name" or hasattr(parent, name) or f"mode.{name}" in (*KEYS, *GONE):
-        raise one.misfit(line, "the base class already uses this name; choose another one", name)
+        raise one.error_at(line, "the base class already uses this name; choose another one", name)
 
 
-def _type(one: Class, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
+def _type(one: ClassSource, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
     """The type of a setting. Raises UsageError: the type is not supported."""
     try:
         kind = _type_of(annotation)
@@ -94,7 +94,7 @@ def _type(one: Class, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
     except (TypeError, ValueError, SyntaxError):
         known = ", ".join(["Literal", *TYPES])
         problem = f"{ast.unparse(annotation)} is not a valid type for a setting; known: {known}, and | None"
-        raise one.misfit(line, f"{problem}. Create arrays and other state in start()", name) from None
+        raise one.error_at(line, f"{problem}. Create arrays and other state in start()", name) from None
     return kind
 
 
@@ -124,17 +124,17 @@ def _type_of(node: ast.expr) -> Any:
     raise TypeError(ast.unparse(node))
 
 
-def _default(one: Class, line: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
+def _default(one: ClassSource, line: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
     """The default of a setting, validated like a value from a file. Raises UsageError."""
     try:
         given = ast.literal_eval(value)
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
         problem = f"its default is {ast.unparse(value)[:40]}; write a plain value, such as 0.5 or 'mean'"
-        raise one.misfit(line, problem, name) from None
+        raise one.error_at(line, problem, name) from None
     alone = msgspec.defstruct("Alone", [(name, kind)])
     try:
         default = getattr(converted({name: given}, alone), name)
     except SettingsError as error:
         place, _, problem = str(error).partition(": ")
-        raise one.misfit(line, problem, place) from None
+        raise one.error_at(line, problem, place) from None
     return msgspec.field(default_factory=lambda: copy.copy(default)) if isinstance(default, list) else default

@@ -45,7 +45,7 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import CONTRACT, Class
+from degan.settings.syntax_trees import CONTRACT, ClassSource
 from degan.settings.validation import field_types, one_of
 
 LIBRARY = syntax_trees.HOME / "degan" / "library"
@@ -115,11 +115,11 @@ def of_class(loaded: type) -> Own:
         )
     struct = _checked(one, loaded.__name__, ())
     if struct is None:
-        raise one.misfit(one.node, "must derive from a class of degan.algorithms, such as OnRounds")
+        raise one.error_at(one.node, "must derive from a class of degan.algorithms, such as OnRounds")
     return {tag_of(loaded.__name__): struct}
 
 
-def _checked(one: Class, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
+def _checked(one: ClassSource, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
     """The settings of a class that passes the static checks; None if it is not an algorithm."""
     struct = _settings(one, name, tag_of(name), is_own=True)
     if struct is not None:
@@ -128,13 +128,13 @@ def _checked(one: Class, name: str, others: Iterable[str]) -> type[ModeSettings]
     return struct
 
 
-def _check_name(one: Class, name: str, others: Iterable[str]) -> None:
+def _check_name(one: ClassSource, name: str, others: Iterable[str]) -> None:
     """Refuse a class with the name of a mode or of another algorithm of its file. Raises UsageError."""
     if taken := {plain(tag): tag for tag in (*BY_TAG, *others)}.get(plain(name)):
-        raise one.misfit(one.node, f"the name {taken} is taken; choose another one")
+        raise one.error_at(one.node, f"the name {taken} is taken; choose another one")
     same = [line for line in one.tree.body if isinstance(line, ast.ClassDef) and line.name == one.node.name]
     if one.node in same and len(same) > 1:
-        raise one.misfit(one.node, f"another class has the same name, in line {same[0].lineno}; rename one of them")
+        raise one.error_at(one.node, f"another class has the same name, in line {same[0].lineno}; rename one of them")
 
 
 def in_library() -> list[str]:
@@ -217,7 +217,7 @@ def default_block(struct: Any, name: str) -> dict[str, Any]:
 # --- source of a class ------------------------------------------------------------------------------
 
 
-def _settings(one: Class, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
+def _settings(one: ClassSource, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
     """The settings of a class: those of its base, and its own; None if it is not an algorithm."""
     if one.file == CONTRACT:
         return OF_CONTRACT.get(name)

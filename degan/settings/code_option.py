@@ -162,7 +162,7 @@ def for_workers(given: str | None, experiment: Experiment) -> str | None:
     return f"{file}:{listed}" if listed else None
 
 
-class Parcel(NamedTuple):
+class PackedCode(NamedTuple):
     """User code, packed for other machines.
 
     Attributes:
@@ -178,14 +178,14 @@ class Parcel(NamedTuple):
         return words(f"{folder}/{self.given}" if folder else self.given) if self.files else []
 
 
-def parcel(given: str | None, experiment: Experiment) -> Parcel:
+def parcel(given: str | None, experiment: Experiment) -> PackedCode:
     """Pack the file of a `--code`. Raises UsageError: it, or a file that it imports, cannot be read."""
     given = for_workers(given, experiment)
     if given is None:
-        return Parcel({})
+        return PackedCode({})
     script.check_steps(experiment)
     file = parted(given)[0]
-    return Parcel(files_of(file), Path(file).name + given[len(file) :])
+    return PackedCode(files_of(file), Path(file).name + given[len(file) :])
 
 
 def files_of(file: str) -> dict[str, str]:

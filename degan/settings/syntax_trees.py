@@ -17,7 +17,7 @@ HOME = Path(__file__).resolve().parents[2]
 CONTRACT = HOME / "degan" / "algorithms.py"
 
 
-class Class(NamedTuple):
+class ClassSource(NamedTuple):
     """The source of a class.
 
     Attributes:
@@ -36,7 +36,7 @@ class Class(NamedTuple):
         """Whether the class is built in."""
         return HOME / "degan" in self.file.parents
 
-    def bases(self) -> Iterator[Class | None]:
+    def bases(self) -> Iterator[ClassSource | None]:
         """The classes that this one derives from; None for one whose source is not found."""
         if self.loaded:
             yield from (text_of(base) for base in self.loaded.__bases__ if base is not object)
@@ -45,7 +45,7 @@ class Class(NamedTuple):
             # The class itself may have the name of its base.
             yield find(self.file, ast.unparse(base), before=self.node.lineno)
 
-    def family(self) -> Iterator[Class | None]:
+    def family(self) -> Iterator[ClassSource | None]:
         """The class itself, its bases, theirs, and so on; None for one whose source is not found."""
         yield self
         for base in self.bases():
@@ -65,7 +65,7 @@ class Class(NamedTuple):
         classes = [each for each in self.family() if each and each.file == CONTRACT]
         return {name for each in classes for name, _ in each.members()}
 
-    def misfit(self, line: ast.stmt | ast.expr, problem: str, member: str = "") -> UsageError:
+    def error_at(self, line: ast.stmt | ast.expr, problem: str, member: str = "") -> UsageError:
         """An error for the author of the class, or of one of its members."""
         name = f"{self.node.name}.{member}" if member else self.node.name
         return UsageError(f"{self.file}, line {line.lineno}: {name}: {problem}")
@@ -85,7 +85,7 @@ def where(loaded: type) -> tuple[Path, str, int]:
     return file.resolve() if file.exists() else file, "".join(lines), index + 1
 
 
-def text_of(loaded: type) -> Class | None:
+def text_of(loaded: type) -> ClassSource | None:
     """The source of a loaded class; None if it is not available."""
     try:
         file, text, line = where(loaded)
@@ -96,7 +96,7 @@ def text_of(loaded: type) -> Class | None:
     around = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
     # The line may be that of a decorator, which precedes the class.
     node = around[-1] if around else min((one for one in nodes if one.lineno > line), key=lambda one: one.lineno)
-    return Class(file, tree, node, loaded)
+    return ClassSource(file, tree, node, loaded)
 
 
 def parsed(file: str | Path) -> ast.Module:
@@ -140,7 +140,9 @@ def names(file: Path, importers: tuple[Path, ...] = ()) -> Iterator[str]:
             yield from names(other, (*importers, file)) if other else (name,)
 
 
-def find(file: Path, name: str, before: float = float("inf"), asked: tuple[tuple[Path, str], ...] = ()) -> Class | None:
+def find(
+    file: Path, name: str, before: float = float("inf"), asked: tuple[tuple[Path, str], ...] = ()
+) -> ClassSource | None:
     """Resolve a name in a file to a class, following imports.
 
     Args:
@@ -157,7 +159,7 @@ def find(file: Path, name: str, before: float = float("inf"), asked: tuple[tuple
     first, dot, rest = name.partition(".")
     for node in reversed([one for one in statements(parsed(file)) if one.lineno < before]):
         if isinstance(node, ast.ClassDef) and node.name == name:
-            return Class(file, parsed(file), node)
+            return ClassSource(file, parsed(file), node)
         for imported, target in _imported(node):
             if imported == first:
                 module, _, last = f"{target}{dot}{rest}".rpartition(".")

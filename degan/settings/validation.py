@@ -44,7 +44,7 @@ Union = tuple[str, dict[str, type[msgspec.Struct]]]
 Block = TypeVar("Block", bound=msgspec.Struct)
 
 
-class Place(NamedTuple):
+class SettingPath(NamedTuple):
     """The place of a setting: its dotted path, and the kind of its block where only some kinds have the setting."""
 
     path: str
@@ -129,7 +129,7 @@ def _right_key(inner: str, key: str, allowed: set[str]) -> str:
     return f"; known: {', '.join(sorted(allowed))}"
 
 
-def _listed(places: tuple[Place, ...], inner: str) -> str:
+def _listed(places: tuple[SettingPath, ...], inner: str) -> str:
     """The places of a setting as a text; at the path `inner` only the kind of the block is wrong."""
     texts = []
     for path in dict.fromkeys(place.path for place in places):
@@ -198,26 +198,26 @@ def _parts(kind: Any) -> Iterator[Any]:
 
 
 @functools.cache
-def _places() -> dict[str, tuple[Place, ...]]:
+def _places() -> dict[str, tuple[SettingPath, ...]]:
     """The places of every setting and block by its last word."""
-    found: dict[str, tuple[Place, ...]] = {}
+    found: dict[str, tuple[SettingPath, ...]] = {}
     for place in _walk(Experiment, "", ""):
         last = place.path.rpartition(".")[2]
         found[last] = (*found.get(last, ()), place)
     return found
 
 
-def _walk(kind: Any, path: str, tag: str) -> Iterator[Place]:
+def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
     structs, union = structs_of(kind), tagged(kind)
     if union:
-        yield Place(f"{path}.{union[0]}", "")
+        yield SettingPath(f"{path}.{union[0]}", "")
     names = [set(_types_of(struct)) for struct in structs]
     for struct in structs:
         own = str(struct.__struct_config__.tag) if union else tag
         for name, inner in _types_of(struct).items():
             # A setting of every kind needs no kind beside its path.
             of = "" if all(name in some for some in names) and not tag else own
-            yield Place(f"{path}.{name}" if path else name, of)
+            yield SettingPath(f"{path}.{name}" if path else name, of)
             yield from _walk(inner, f"{path}.{name}" if path else name, of)
 
 

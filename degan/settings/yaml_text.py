@@ -29,7 +29,7 @@ _YAML = "tag:yaml.org,2002:"
 _OCTAL, _SEXAGESIMAL, _EXPONENT = "degan:octal", "degan:sexagesimal", "degan:exponent"
 
 
-class _MisfitError(yaml.MarkedYAMLError):
+class _UnsupportedYamlError(yaml.MarkedYAMLError):
     """YAML that is not allowed in an experiment. The message quotes only short values."""
 
     def __init__(self, problem: str, at: Any) -> None:
@@ -46,7 +46,7 @@ class _Loader(yaml.SafeLoader):
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         if self.check_event(yaml.AliasEvent):
             alias = self.get_event()  # type: ignore[no-untyped-call]
-            raise _MisfitError("aliases (*name) are not allowed; write the value again", alias)
+            raise _UnsupportedYamlError("aliases (*name) are not allowed; write the value again", alias)
         return super().compose_node(parent, index)
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
@@ -54,17 +54,19 @@ class _Loader(yaml.SafeLoader):
             return super().construct_object(node, deep)
         except (ValueError, IndexError, KeyError, AttributeError, TypeError, OverflowError):
             # PyYAML does not catch the errors of its own constructors: `!!int ""` is an IndexError.
-            raise _MisfitError(f"not a value of the kind {node.tag.removeprefix(_YAML)}", node) from None
+            raise _UnsupportedYamlError(f"not a value of the kind {node.tag.removeprefix(_YAML)}", node) from None
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
         first: dict[Any, yaml.Node] = {}
         for key, _ in node.value:
             if key.tag == f"{_YAML}merge":
-                raise _MisfitError("merge keys (<<) are not allowed; write the keys themselves", key)
+                raise _UnsupportedYamlError("merge keys (<<) are not allowed; write the keys themselves", key)
             value = self.construct_object(key, deep=True)
             if isinstance(value, Hashable) and first.setdefault(value, key) is not key:
                 before = first[value].start_mark.line + 1
-                raise _MisfitError(f"the key {key.value!r} is given twice, first in line {before}; remove one", key)
+                raise _UnsupportedYamlError(
+                    f"the key {key.value!r} is given twice, first in line {before}; remove one", key
+                )
         return super().construct_mapping(node, deep)
 
     def construct_number(self, node: yaml.ScalarNode) -> int | float:
@@ -75,13 +77,13 @@ class _Loader(yaml.SafeLoader):
     def refuse_octal(self, node: yaml.ScalarNode) -> None:
         digits = node.value.lower().lstrip("+-").replace("_", "").replace("o", "")
         octal = f"{int(digits, 8)} or " if re.fullmatch("[0-7]+", digits) else ""
-        raise _MisfitError(
+        raise _UnsupportedYamlError(
             f"{node.value} may be an octal number; write {octal}{int(digits)}, or '{node.value}' in quotes for a text",
             node,
         )
 
     def refuse_sexagesimal(self, node: yaml.ScalarNode) -> None:
-        raise _MisfitError(
+        raise _UnsupportedYamlError(
             f"{node.value} may be a base-60 number; write a plain number (a time in seconds), or "
             f"'{node.value}' in quotes for a text",
             node,
@@ -156,7 +158,7 @@ def _shown(error: Exception, text: str) -> tuple[int, str]:
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return 1, "not valid YAML: nested too deeply"
     line, problem = error.problem_mark.line + 1, str(error.problem)
-    if isinstance(error, _MisfitError):
+    if isinstance(error, _UnsupportedYamlError):
         return line, problem
     if isinstance(error, yaml.composer.ComposerError):
         return line, "not valid YAML: a second document begins; use one document per experiment"

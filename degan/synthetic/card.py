@@ -16,7 +16,7 @@ from pathlib import Path
 from degan.storage.runs import protection
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.guarantee import INHERITED, Guarantee
 from degan.synthetic.membership import LEAST_PAIRS, Membership
 from degan.synthetic.reals import RealImages
@@ -57,7 +57,7 @@ class DatasetCard:
         guarantee: of the generator, or inherited from its training data.
     """
 
-    sampler: Sampler
+    sampler: StoredGenerator
     seed: int
     folders: Sequence[str]
     counts: Counter[int] = field(default_factory=Counter)

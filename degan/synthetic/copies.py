@@ -22,7 +22,7 @@ import torch
 
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import CANDIDATES, NearestIndex
 from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
@@ -115,7 +115,7 @@ class Replacer:
         given_up: the classes that yield only copies.
     """
 
-    def __init__(self, check: CopyCheck, sampler: Sampler, labels: Sequence[int], seed: int) -> None:
+    def __init__(self, check: CopyCheck, sampler: StoredGenerator, labels: Sequence[int], seed: int) -> None:
         self._check, self._sampler, self._seed = check, sampler, seed
         self._supplies = {label: self._new_samples(label) for label in labels}
         self._turn = itertools.cycle(labels)

@@ -27,7 +27,7 @@ Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
 
 
 @dataclass(frozen=True)
-class Sampler:
+class StoredGenerator:
     """A stored generator.
 
     Attributes:
@@ -51,7 +51,9 @@ class Sampler:
     device: torch.device = CPU
 
     @classmethod
-    def load(cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None) -> Sampler:
+    def load(
+        cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None
+    ) -> StoredGenerator:
         """A generator of a run; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:

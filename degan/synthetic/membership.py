@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from degan.research.attack.measures import Trial, membership
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import NearestIndex, small
 from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
@@ -50,7 +50,7 @@ class Membership:
         return self.low > 0.5
 
 
-def measure(sampler: Sampler, reals: RealImages, seed: int) -> Membership | None:
+def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membership | None:
     """Run the test; None if there are fewer than `LEAST_PAIRS` pairs."""
     parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
     patients = reals.patients or [np.arange(len(labels)) for labels in parts]

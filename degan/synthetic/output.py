@@ -13,11 +13,11 @@ from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
-from degan.storage.artifacts.samples import Samples
+from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import guarantee, membership, usefulness
 from degan.synthetic.card import DatasetCard, copies_found
 from degan.synthetic.copies import CopyCheck, Replacer
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import small
 from degan.synthetic.reals import RealImages
 
@@ -49,7 +49,7 @@ class SampleRequest:
     data: Data | None = None
 
 
-def write(sampler: Sampler, request: SampleRequest, note: Note) -> list[str]:
+def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
     """Write the samples; returns the results of the checks, one line each.
 
     Args:
@@ -63,7 +63,7 @@ def write(sampler: Sampler, request: SampleRequest, note: Note) -> list[str]:
         raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
     batches = sampler.batches(request.count, request.seed, request.labels, balanced=is_dataset)
-    made = Samples(request.count, sampler.sample_shape, batches, sampler.classes)
+    made = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
     if is_dataset:
         samples.check_images(made)
         samples.check_empty(request.path)
@@ -95,7 +95,7 @@ def write(sampler: Sampler, request: SampleRequest, note: Note) -> list[str]:
     return [] if card.copies is None else [f"copy check: {copies_found(card.copies, is_filtered=True)}"]
 
 
-def _guarantee(sampler: Sampler, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
+def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
     """The generator's own guarantee, or the one that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
@@ -107,7 +107,7 @@ def _guarantee(sampler: Sampler, request: SampleRequest, note: Note) -> guarante
         return None
 
 
-def _reals(sampler: Sampler, request: SampleRequest, note: Note) -> RealImages | None:
+def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
     """The real images; None if they are missing and not required. Raises UsageError."""
     try:
         return RealImages.load(sampler, request.data or sampler.settings.data)
@@ -120,7 +120,7 @@ def _reals(sampler: Sampler, request: SampleRequest, note: Note) -> RealImages |
         return None
 
 
-def _notes(request: SampleRequest, made: Samples, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
+def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
     """The warnings about the written samples."""
     names = made.classes or made.folders
     if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
@@ -153,7 +153,7 @@ def _notes(request: SampleRequest, made: Samples, card: DatasetCard, given_up: l
         yield f"some readers would misread class names, so the labels have {few(changed)}"
 
 
-def _write_dataset(path: Path, made: Samples, card: DatasetCard) -> None:
+def _write_dataset(path: Path, made: SampleStream, card: DatasetCard) -> None:
     """Write the dataset, and complete `card` with its counts and measurements."""
     kept: list[Batch] = []
 

@@ -8,13 +8,13 @@ import msgspec
 import numpy as np
 import torch
 
-from degan.data.base import Batch, Source, at_once
+from degan.data.base import Batch, Source, batch_size_for
 from degan.data.sources import load, prepare
 from degan.data.splits import split
 from degan.errors import UsageError
 from degan.metrics.rows import Cases
 from degan.settings.schema.data import Data
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import small
 
 _MOST_HELD_OUT = 5000
@@ -40,7 +40,7 @@ class RealImages:
     patients: tuple[np.ndarray, np.ndarray] | None = None
 
     @classmethod
-    def load(cls, sampler: Sampler, data: Data) -> RealImages:
+    def load(cls, sampler: StoredGenerator, data: Data) -> RealImages:
         """Read the data, and download nothing.
 
         With `split: {kind: own}` the training images are this site's. Any other split divides one dataset, which is
@@ -78,6 +78,6 @@ class RealImages:
 
 
 def _read(source: Source, indices: np.ndarray) -> Batch:
-    step = at_once(_CHUNK, source.sample_shape)
+    step = batch_size_for(_CHUNK, source.sample_shape)
     chunks = [small(source.take(indices[start : start + step])) for start in range(0, len(indices), step)]
     return Batch(torch.cat(chunks) if chunks else torch.empty(0), torch.from_numpy(source.labels[indices]))

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from degan.data.base import at_once, sha256_of
+from degan.data.base import batch_size_for, sha256_of
 from degan.data.shard import Shard
 
 LEAST_PATIENTS = 10
@@ -83,7 +83,7 @@ def _chosen(numbers: np.ndarray, groups: np.ndarray) -> np.ndarray:
 
 def _read(shard: Shard, numbers: np.ndarray, size: tuple[int, int]) -> torch.Tensor:
     """These images of the shard at a lower resolution, (images, channels, *size)."""
-    count = at_once(READ_AT_ONCE, shard.source.sample_shape)
+    count = batch_size_for(READ_AT_ONCE, shard.source.sample_shape)
     pieces = np.split(numbers, range(count, len(numbers), count))
     return torch.cat([F.adaptive_avg_pool2d(shard.take(piece).samples.cpu(), size) for piece in pieces])
 

@@ -14,7 +14,7 @@ import torch
 from degan.utils.integer_vectors import is_carrier
 from peers.codecs.base import Codec
 from peers.codecs.octets import Octets, Segments
-from peers.codecs.register import build
+from peers.codecs.registry import build
 
 
 def torch_cast(source: np.ndarray, target: np.ndarray) -> None:
@@ -22,7 +22,7 @@ def torch_cast(source: np.ndarray, target: np.ndarray) -> None:
     as_tensor(target).copy_(as_tensor(source))
 
 
-# A codec by its name; see `peers.codecs.register`.
+# A codec by its name; see `peers.codecs.registry`.
 build_codec = functools.partial(build, cast=torch_cast)
 
 

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from degan import models
-from degan.data.base import Batch, at_once
+from degan.data.base import Batch, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import SettingsError
 from degan.models import projected
@@ -394,7 +394,7 @@ class GanPair(GradientLearner):
         labels = None if labels is None else labels.to(self.device)
         drawer = self._drawer()
         with evaluating(self.modules[AVERAGE]):
-            size = self.settings.run.evaluate_batch_size or at_once(256, self.sample_shape)
+            size = self.settings.run.evaluate_batch_size or batch_size_for(256, self.sample_shape)
             return in_passes(drawer, latents.to(self.device), labels, size).cpu()
 
     def _drawer(self) -> Callable[..., torch.Tensor]:

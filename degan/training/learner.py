@@ -37,7 +37,7 @@ from degan.training.random_generators import exchange, generators_of, seeded
 from degan.training.task import Custom
 from degan.training.transfers import copy_into
 from degan.utils import memory
-from degan.utils.seeds import libraries_aside, libraries_seeded
+from degan.utils.seeds import libraries_seeded, save_global_generators
 
 # The name of the EMA's step counter.
 APPLIED = "applied"
@@ -226,7 +226,7 @@ class GradientLearner(Learner):
             is_thread: other workers draw from the generators of numpy and Python meanwhile, so these are not reset.
         """
         generators = self.random_state()
-        bring_back = libraries_aside()
+        bring_back = save_global_generators()
         try:
             yield
         finally:

@@ -35,7 +35,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training.random_generators import TURN
 from degan.training.transfers import pins_memory, to_device
 from degan.utils.die_with_parent import die_with_parent
-from degan.utils.forking import open_anew
+from degan.utils.forking import reopen_files
 from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 
 # How long a batch may take, and how often the loader workers are checked meanwhile.
@@ -116,7 +116,7 @@ class _ForkContext(multiprocessing.context.ForkContext):
 
 
 class Loader:
-    """See `degan.data.shard.Reader`. Its processes start with the first batch, and restart after a seek.
+    """See `degan.data.shard.BatchReader`. Its processes start with the first batch, and restart after a seek.
 
     Args:
         source: the training part.
@@ -256,7 +256,7 @@ def _begin_worker(parent: int) -> None:
         signal.signal(number, signal.SIG_IGN)
     if sys.platform == "linux":
         die_with_parent(parent)
-    open_anew()
+    reopen_files()
 
 
 @contextlib.contextmanager

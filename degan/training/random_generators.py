@@ -1,7 +1,8 @@
 """Seeding of torch's global random generators, which all threads of a process share: one for the CPU, one per GPU.
 
-Networks draw their initial weights from them, and dropout its masks. `seeded` is for the weights. `OwnGenerator` gives
-a worker a state of its own, so that its masks and checkpoints are those of a worker in a process of its own.
+Networks draw their initial weights from them, and dropout its masks. `seeded` is for the weights.
+`WorkerRandomState` gives each worker its own state, so that its masks and checkpoints are the same in a thread as in a
+process.
 
 Invariant: among the threads that use these two, only one draws at a time.
 """
@@ -89,7 +90,7 @@ def exchange(generators: Sequence[Generator], states: Sequence[torch.Tensor] = (
     return before
 
 
-class OwnGenerator:
+class WorkerRandomState:
     """A worker's own state of the global generators: torch's, and that of the worker's GPU if it has one.
 
     Args:

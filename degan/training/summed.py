@@ -28,7 +28,7 @@ import safetensors.numpy
 import torch
 from torch import nn
 
-from degan.data.base import Batch, at_once
+from degan.data.base import Batch, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.models import discriminant
@@ -39,7 +39,7 @@ from degan.models.standardise import Standardise
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.training.random_generators import seeded
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 log = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ class DiscriminantHead(Summed):
         device = self._network.head.weight.device
         done = 0
         next_line_s = time.monotonic() + LINE_S
-        for samples, labels in _batches(shard, at_once(BATCH_SIZE, shard.source.sample_shape)):
+        for samples, labels in _batches(shard, batch_size_for(BATCH_SIZE, shard.source.sample_shape)):
             if time.monotonic() > next_line_s:
                 log.info("starting: computing the features, %d of %d images", done, len(shard))
                 next_line_s += LINE_S
@@ -255,7 +255,7 @@ class Total(NamedTuple):
 
     def write(self, home: Path) -> None:
         """Raises OSError."""
-        write_whole(home / FILE, safetensors.numpy.save({"total": self.values}, {"terms": json.dumps(self.terms)}))
+        write_atomically(home / FILE, safetensors.numpy.save({"total": self.values}, {"terms": json.dumps(self.terms)}))
 
     @classmethod
     def read(cls, home: Path) -> Total | None:

@@ -19,7 +19,7 @@ PRIVATE = 0o600
 _EARLIER = ".earlier"
 
 
-def write_whole(
+def write_atomically(
     path: Path,
     content: str | bytes | Callable[[Path], object],
     *,
@@ -64,7 +64,7 @@ def write_whole(
 
 
 @contextlib.contextmanager
-def whole_folder(path: Path, *, may_replace: bool = False, is_durable: bool = False) -> Iterator[Path]:
+def atomic_folder(path: Path, *, may_replace: bool = False, is_durable: bool = False) -> Iterator[Path]:
     """Yield an empty folder to fill; it becomes `path` at the end of the block, and is removed after an error.
 
     Args:

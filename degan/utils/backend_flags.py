@@ -65,7 +65,7 @@ def values() -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def handed_on() -> Iterator[None]:
+def passed_to_children() -> Iterator[None]:
     """A context in which child processes inherit this process's flags through the environment."""
     if "torch" not in sys.modules or VARIABLE in os.environ:
         yield

@@ -74,7 +74,7 @@ def as_line(error: OSError) -> str:
     return str(UsageError(f"{where}{error.strerror or error}"))
 
 
-def to_nowhere(stream: TextIO) -> None:
+def redirect_to_devnull(stream: TextIO) -> None:
     """Redirect a stream to /dev/null after its reader has gone (`| head`, a closed terminal): each write would fail."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
@@ -85,7 +85,7 @@ def _refuse(name: str, text: str) -> int:
     try:
         print(f"{name}: {text}", file=sys.stderr, flush=True)
     except OSError:
-        to_nowhere(sys.stderr)
+        redirect_to_devnull(sys.stderr)
     return FIX
 
 
@@ -94,7 +94,7 @@ def _flush() -> None:
     try:
         sys.stdout.flush()
     except OSError:
-        to_nowhere(sys.stdout)
+        redirect_to_devnull(sys.stdout)
         raise
 
 

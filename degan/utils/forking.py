@@ -49,7 +49,7 @@ def fork(work: Callable[[], int]) -> int:
     code = 1
     try:
         die_with_parent(parent)
-        open_anew()
+        reopen_files()
         code = work()
     except SystemExit as ending:
         code = ending.code if isinstance(ending.code, int) else int(ending.code is not None)
@@ -87,7 +87,7 @@ def descriptors() -> dict[int, int]:
     return {number: mode for number, mode in modes.items() if number > 2}
 
 
-def open_anew() -> bool:
+def reopen_files() -> bool:
     """Give this process its own offset in each readable regular file that it has inherited.
 
     Returns:
@@ -144,7 +144,7 @@ def _trial() -> int:
     """The checks that must run in a fork. Reopening files in the parent would release its locks."""
     import torch
 
-    if not open_anew():
+    if not reopen_files():
         return CANNOT_REOPEN
     try:
         with torch.inference_mode(False), torch.enable_grad():

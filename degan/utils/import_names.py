@@ -31,7 +31,7 @@ def own_name(module: str) -> str:
     return f"degan._{module}" if module.partition(".")[0] in _moved else module
 
 
-def give_way() -> None:
+def avoid_name_clashes() -> None:
     """Leave each name to the user's module, if one is imported or comes first on `sys.path`."""
     for name in IMPORTED:
         if name in _moved:

@@ -29,7 +29,7 @@ from typing import Any, Literal, TextIO
 
 from degan.errors import without_passwords
 from degan.utils.command_names import as_called
-from degan.utils.console import to_nowhere
+from degan.utils.console import redirect_to_devnull
 
 LOG = "log.txt"
 # The machine-readable start and end events, next to a log; see `degan.storage.runs.events`.
@@ -106,7 +106,7 @@ class Piped(logging.Formatter):
         return "\n".join(WARNED + line if record.levelno >= logging.WARNING else line for line in lines)
 
 
-class Screen(logging.Handler):
+class TerminalHandler(logging.Handler):
     """Prints each line as it is: warnings and errors to standard error, the others to standard output.
 
     Args:
@@ -119,18 +119,18 @@ class Screen(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         stream = self._stream or (sys.stderr if record.levelno >= logging.WARNING else sys.stdout)
-        with surviving(stream):
+        with ignoring_write_errors(stream):
             print(self.format(record), file=stream, flush=True)
 
 
 @contextlib.contextmanager
-def surviving(stream: TextIO) -> Iterator[None]:
+def ignoring_write_errors(stream: TextIO) -> Iterator[None]:
     """A context for writing to a stream. If the write fails, the stream is redirected to /dev/null."""
     try:
         yield
     except (OSError, ValueError):
         with contextlib.suppress(OSError, ValueError):
-            to_nowhere(stream)
+            redirect_to_devnull(stream)
 
 
 class LogFile(logging.Handler):
@@ -180,11 +180,11 @@ class Log:
     A process may have several workers, each with its own log.txt, so each has a logger outside the global hierarchy.
 
     Args:
-        screen: the handler for the terminal; a plain `Screen` by default.
+        screen: the handler for the terminal; a plain `TerminalHandler` by default.
     """
 
     def __init__(self, screen: logging.Handler | None = None):
-        self._screen = screen or Screen()
+        self._screen = screen or TerminalHandler()
         self._file = LogFile(self.warn)
         self._events: Path | None = None
         self._logger = logging.Logger("degan")

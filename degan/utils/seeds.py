@@ -58,7 +58,7 @@ def generators_seeded(seed: int, generators: Sequence[Any]) -> Iterator[None]:
         yield
 
 
-def libraries_aside() -> Callable[[], None]:
+def save_global_generators() -> Callable[[], None]:
     """Save the states of both global generators; returns a function that restores them."""
     python, numpy = random.getstate(), np.random.get_state()
 
@@ -77,7 +77,7 @@ def libraries_seeded(seed: int) -> Iterator[None]:
     """
     # numpy's type stubs lack this name.
     names = vars(bit_generator)
-    restore, randbits = libraries_aside(), names["randbits"]
+    restore, randbits = save_global_generators(), names["randbits"]
     seed_libraries(seed)
     names["randbits"] = random.getrandbits
     try:

@@ -20,10 +20,10 @@ from degan.utils.rank import size_warnings, worker_number
 from degan.worker import failures
 from degan.worker.console import Console
 from degan.worker.isolation import IsolatedError
-from degan.worker.process.origin import OWN_PROCESS, Origin
+from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.script import environment
-from degan.worker.script.starting import Starting
+from degan.worker.script.starting import StartupLock
 
 
 def _parser() -> Parser:
@@ -47,7 +47,7 @@ def _parser() -> Parser:
     return parser
 
 
-def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
+def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
     """Run one worker.
 
     Args:
@@ -86,7 +86,9 @@ def main(argv: list[str], origin: Origin = OWN_PROCESS) -> int:
             return 1
 
 
-def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signals: Signals | ThreadSignals) -> int:
+def _run(
+    arguments: argparse.Namespace, console: Console, origin: ProcessContext, signals: Signals | ThreadSignals
+) -> int:
     """Run the worker's incarnations; returns the exit code. Raises as `Incarnation.live`."""
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
@@ -105,7 +107,7 @@ def _run(arguments: argparse.Namespace, console: Console, origin: Origin, signal
         console.warn(line)
 
     # Under torchrun only rank 0 shows it.
-    starting = Starting(out / f"w{number}") if is_script and not environment.is_other_rank() else None
+    starting = StartupLock(out / f"w{number}") if is_script and not environment.is_other_rank() else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code

@@ -21,12 +21,12 @@ from degan.runtime.mode import Mode
 from degan.runtime.validation_board import ValidationBoard
 from degan.storage.runs import choice as choices
 from degan.storage.runs import outgoing
-from degan.storage.runs.choice import Choice, Figure, Record
+from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
 from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.verdict import LARGEST
 from degan.worker.setup import Setup
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 
 
 class BestRound:
@@ -55,7 +55,7 @@ class BestRound:
         is_common = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
         self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_common and mode.bus else None
         self._curve: dict[int, float] = {}
-        self.choice = Choice()
+        self.choice = BestRoundChoice()
 
     def begin(self, step: int) -> None:
         """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
@@ -74,7 +74,7 @@ class BestRound:
             kind = kind_of(metric.name)
             before = msgspec.structs.replace(before, metric=kind.word, better=kind.better)
             if abs(metric.value) < math.sqrt(LARGEST):
-                figure = Figure(self._setup.worker, metric.value, sum(self._setup.found.valid))
+                figure = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
@@ -121,7 +121,7 @@ class BestRound:
 
     def _write(self) -> None:
         with contextlib.suppress(OSError):
-            choices.write(self._home, Record(self.choice, self._curve))
+            choices.write(self._home, ValidationRecord(self.choice, self._curve))
 
     def holders(self) -> frozenset[int]:
         """The workers that evaluated the best round, and so have its model, and are still present."""
@@ -131,7 +131,7 @@ class BestRound:
         """Adopt the best round that the finished workers name; for a worker that was absent at the end."""
         votes = final_model.vote(bus, self._settings, BEST)
         if (best := votes.step) is not None and best != self.choice.best:
-            self.choice = Choice(step=last_step, best=best)
+            self.choice = BestRoundChoice(step=last_step, best=best)
         if last_step < self._settings.run.steps:
             self.choice = msgspec.structs.replace(self.choice, step=last_step, ended=last_step)
         if self.choice.step:

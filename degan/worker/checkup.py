@@ -17,7 +17,7 @@ from degan.data.base import Source
 from degan.errors import UsageError
 from degan.runtime import dispatch
 from degan.runtime.connect import visit_of
-from degan.runtime.needs import Needs, float_bytes
+from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.credentials import access_of
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.schema.data import POINTS
@@ -30,8 +30,8 @@ from degan.worker import capacity, device_check
 from degan.worker.sections import Section
 from degan.worker.setup import check_fit
 from launch.local import servers
-from peers.bus.redis.complaints import printable
-from peers.bus.redis.url import Place, RedisUrl
+from peers.bus.redis.diagnosis import printable
+from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.doctor.checkup import look
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
@@ -76,8 +76,8 @@ def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
     """The URL of each node, once, with the node's workers; empty where `peers` is a number."""
     if isinstance(settings.peers, int):
         return {}
-    workers: dict[Place, list[int]] = {}
-    urls: dict[Place, str] = {}
+    workers: dict[DatabaseAddress, list[int]] = {}
+    urls: dict[DatabaseAddress, str] = {}
     for worker, url in enumerate(settings.peers):
         # Workers of one node may differ in their login, and in whether they name its socket.
         node = RedisUrl.of(url)
@@ -87,7 +87,7 @@ def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
     return {url: tuple(workers[place]) for place, url in urls.items()}
 
 
-def _check_nodes(settings: degan.settings.Experiment, needs: Needs) -> list[Section]:
+def _check_nodes(settings: degan.settings.Experiment, needs: Requirements) -> list[Section]:
     nodes = _nodes(settings)
     is_own = {url: is_here(url) for url in nodes}
     # The doctor connects as the first worker of this host.

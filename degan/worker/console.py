@@ -16,7 +16,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from degan.settings.seats import named
-from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, dated, surviving
+from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, dated, ignoring_write_errors
 
 BAR_COLUMNS = 24
 
@@ -59,14 +59,14 @@ class _Screen(logging.Handler):
         if record.levelname == "progress" and self.has_bar:
             return
         lines = self.format(record)
-        with surviving(self.stream):
+        with ignoring_write_errors(self.stream):
             if self._bar is None:
                 print(lines, end="", file=self.stream, flush=True)
             else:
                 self._bar.console.print(lines, end="", markup=False, emoji=False, highlight=False, soft_wrap=True)
 
     def draw(self, share: float, text: str) -> None:
-        with surviving(self.stream):
+        with ignoring_write_errors(self.stream):
             if self._bar is None:
                 # Do not redirect the streams, so that a closed one can be detected.
                 self._bar = Live(
@@ -86,7 +86,7 @@ class _Screen(logging.Handler):
     def remove_bar(self) -> None:
         bar, self._bar = self._bar, None
         if bar is not None:
-            with surviving(self.stream):
+            with ignoring_write_errors(self.stream):
                 bar.stop()
 
 

@@ -25,7 +25,7 @@ from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.environment import describe
 from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, PRIVACY, REALS, SHARDS
 from degan.storage.runs.lines import read_object
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 from degan.worker.setup import Setup, shards_json
 from peers.bus.redis.client import server_of
@@ -44,16 +44,16 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
     settings = setup.settings
     home = run / f"w{setup.worker}"
     if setup.origin.settings is None:
-        write_whole(run / FILE, degan.settings.dump(settings))
+        write_atomically(run / FILE, degan.settings.dump(settings))
     if settings.mode.is_own:
         user_code.keep(settings.mode, home / CODE)
     if setup.history is not None:
-        write_whole(home / history.FILE, msgspec.json.encode(setup.history))
-    write_whole(home / DATA, setup.found.as_json())
-    write_whole(home / ENVIRONMENT, start_json(settings, setup.worker, setup.origin.command_line))
+        write_atomically(home / history.FILE, msgspec.json.encode(setup.history))
+    write_atomically(home / DATA, setup.found.as_json())
+    write_atomically(home / ENVIRONMENT, start_json(settings, setup.worker, setup.origin.command_line))
 
     if is_first or not (run / SHARDS).exists():
-        write_whole(run / SHARDS, shards_json(setup))
+        write_atomically(run / SHARDS, shards_json(setup))
     _write_reals(setup, run / REALS, is_start)
 
 
@@ -97,7 +97,7 @@ def write_privacy(record: dict[str, Any], run: Path, step: int, has_joined: bool
     """Record the privacy guarantee for training after `step`. A worker that joins a run repeats no step."""
     earlier = read_object(run / PRIVACY)
     record = with_resumes(record, earlier) if has_joined else at_resume(record, earlier, step, log)
-    write_whole(run / PRIVACY, json.dumps(record))
+    write_atomically(run / PRIVACY, json.dumps(record))
 
 
 def start_json(settings: Experiment, worker: int, command_line: Sequence[str]) -> str:

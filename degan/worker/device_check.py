@@ -16,7 +16,7 @@ from degan.training import build, device_memory, loss_trial
 from degan.training.accumulation import Batches
 from degan.training.device import accelerators, make_current, pick_device
 from degan.training.random_generators import seeded
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
 # The samples to which the networks adapt; all would take minutes.

@@ -1,7 +1,7 @@
 """Estimates a run's duration on this machine from a few timed batches, and the steps that fit a time budget.
 
-`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `Plan` of an experiment's text as JSON, for
-`launch new`. The estimate covers the computation of all workers, but neither communication nor data loading.
+`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `DurationPlan` of an experiment's text as JSON,
+for `launch new`. The estimate covers the computation of all workers, but neither communication nor data loading.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Costs(NamedTuple):
     once_s: float
 
 
-class Plan(NamedTuple):
+class DurationPlan(NamedTuple):
     """The `run` settings for a duration, each worker's batches, and a line that states the estimate."""
 
     run: dict[str, Any]
@@ -112,11 +112,11 @@ def image_s(settings: Pretrained, machine: Machine) -> float:
     return machine.seconds_of(lambda: backbone(images).cpu()) / TIMED_IMAGES
 
 
-def of_discriminant(one_image_s: float, training: int, held_out: int, machine: Machine) -> Plan:
+def of_discriminant(one_image_s: float, training: int, held_out: int, machine: Machine) -> DurationPlan:
     """The plan of a pretrained classifier: the workers share the training images, and take turns at the others."""
     seconds = (START_S + one_image_s * training / machine.workers) * machine.slowdown + one_image_s * held_out
     what = f"for the features of {training + held_out:,} images"
-    return Plan({"steps": 1}, 0, seconds, f"the run takes about {duration(seconds)} on this machine, {what}")
+    return DurationPlan({"steps": 1}, 0, seconds, f"the run takes about {duration(seconds)} on this machine, {what}")
 
 
 def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
@@ -165,7 +165,7 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
 
 def planned(
     settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
-) -> Plan:
+) -> DurationPlan:
     """A run of about `minutes`. At least half of that time is training, however long the rest takes."""
     mode = settings.mode
     run = settings.run
@@ -191,10 +191,12 @@ def planned(
         f"steps){students}; --minutes N writes another length"
     )
     every = SNAPSHOTS_AN_EVALUATION * period if evaluations else 0
-    return Plan({"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line)
+    return DurationPlan(
+        {"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line
+    )
 
 
-def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> Plan:
+def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:
     """The plan for `workers` on this machine; without `minutes`, no longer than the settings' run.
 
     Raises:

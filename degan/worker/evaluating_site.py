@@ -33,7 +33,7 @@ from degan.worker import describe, model_testing
 from degan.worker.console import Console
 from degan.worker.model_testing import CrossTest
 from degan.worker.setup import Setup
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError
 from peers.session.lease import LeaseKeeper
 
@@ -195,7 +195,7 @@ class EvaluatingSite:
                 self._checkpoints.save(of_best.checkpoint(best, ({}, {}), is_taken=True, **{OF_STEPS: None}))
             else:
                 self.console.warn(f"the model of the best step, {best}, is not available; only the final one is tested")
-        chosen = choice.Choice(step=step, best=best, ended=step if step < settings.run.steps else None)
+        chosen = choice.BestRoundChoice(step=step, best=best, ended=step if step < settings.run.steps else None)
         self._save(step, chosen)
         return step
 
@@ -221,11 +221,11 @@ class EvaluatingSite:
 
     # --- records --------------------------------------------------------------------------------
 
-    def _save(self, step: int, chosen: choice.Choice | None = None) -> None:
+    def _save(self, step: int, chosen: choice.BestRoundChoice | None = None) -> None:
         values = {OF_STEPS: self.setup.settings.run.steps, "is_taken": True}
         if chosen is not None and (chosen.best or chosen.ended):
             values[choice.IN_CHECKPOINT] = msgspec.to_builtins(chosen)
-            choice.write(self._home, choice.Record(chosen))
+            choice.write(self._home, choice.ValidationRecord(chosen))
         self._checkpoints.save(self.setup.checkpoint(step, ({}, {}), **values))
 
     def _measured(self, learner: Learner, model: Tested, step: int, best: int | None = None) -> ModelTest:

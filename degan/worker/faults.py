@@ -18,7 +18,7 @@ import numpy as np
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
-from peers.chaos.faults import BEGIN, LASTING, SAVING, VARIABLE, Fault, Faults, Plan
+from peers.chaos.faults import BEGIN, LASTING, SAVING, VARIABLE, Fault, FaultPlan, Faults
 from peers.chaos.faulty_bus import inject
 from peers.errors import SetupError
 
@@ -50,7 +50,7 @@ class FaultInjector:
     """
 
     def __init__(
-        self, plan: Plan, act: Callable[[Fault], None] = inject, now_s: Callable[[], float] = time.thread_time
+        self, plan: FaultPlan, act: Callable[[Fault], None] = inject, now_s: Callable[[], float] = time.thread_time
     ):
         self._plan = plan
         self._act = act

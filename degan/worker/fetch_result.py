@@ -17,7 +17,7 @@ import degan.settings
 from degan import user_code
 from degan.errors import UsageError
 from degan.runtime import connect, final_model
-from degan.runtime.on_end import leaders_mixture
+from degan.runtime.on_end import organisers_mixture
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN, Checkpoint, Checkpoints
 from degan.storage.runs import choice, provenance, sites
@@ -29,8 +29,8 @@ from degan.training.protocol import Learner
 from degan.training.script_learner import SharedWeights
 from degan.training.script_tensors import Layout
 from degan.utils import console
-from degan.utils.atomic import write_whole
-from peers.bus.door import Bus
+from degan.utils.atomic import write_atomically
+from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 # In the checkpoint of a mixture: the sites whose generators it has.
@@ -49,7 +49,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         PeersError: the relay does not answer, or its models are damaged.
     """
 
-    def learner_for(form: final_model.Form) -> Learner:
+    def learner_for(form: final_model.NetworkShape) -> Learner:
         if settings.is_script:
             return SharedWeights(Layout.unpacked(form.blueprint))
         return build.build(settings, form.sample_shape, form.classes, 0, torch.device("cpu"))
@@ -62,8 +62,8 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     chosen = {choice.IN_CHECKPOINT: {"step": step, "best": of_best.step}} if of_best.step else {}
     before = checkpoints.values(step) if step in checkpoints.steps() else None
 
-    if sites.is_mixed_by_leader(settings):
-        mixed = leaders_mixture.rebuild(bus, settings, learner_for, _warn)
+    if sites.is_mixed_by_organiser(settings):
+        mixed = organisers_mixture.rebuild(bus, settings, learner_for, _warn)
         members = mixed[2] if mixed else []
         earlier = (before or {}).get(MEMBERS, [])
         seats = provenance.seats_of(settings)
@@ -103,7 +103,7 @@ def _save(
     settings: Experiment,
     step: int,
     learner: Learner,
-    form: final_model.Form,
+    form: final_model.NetworkShape,
     more: dict[str, Any],
 ) -> None:
     values = {"sample_shape": list(form.sample_shape), "classes": form.classes, "is_taken": True, **more}
@@ -114,7 +114,9 @@ def _save(
         values[FROZEN] = Layout.unpacked(form.blueprint).frozen
     checkpoints.save(Checkpoint(step, learner.model_tensors(), {}, values, degan.settings.agreed(settings)))
     # Names that the study does not declare stay at the sites.
-    write_whole(checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []}))
+    write_atomically(
+        checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []})
+    )
     if learner.is_personal or settings.is_script and settings.keep_local:
         _warn(f"{', '.join(settings.keep_local)} stayed at the sites (keep_local), and is untrained here")
 

@@ -12,7 +12,7 @@ import degan.settings
 from degan import user_code
 from degan.data import lineage
 from degan.data.base import Source
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
@@ -29,7 +29,7 @@ from degan.training.protocol import Learner
 PREPROCESSING = "data.size", "data.window", "data.plane"
 
 
-def load(learner: Learner, settings: Experiment, source: Source, found: Found) -> Path:
+def load(learner: Learner, settings: Experiment, source: Source, found: DatasetSummary) -> Path:
     """Load `init_from` into the learner; returns its file. Raises UsageError: it does not fit the settings or data."""
     assert settings.init_from is not None
     file = locate(settings.init_from)
@@ -106,7 +106,7 @@ def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[
         )
 
 
-def _check_scales(settings: Experiment, found: Found, trained: dict[str, str]) -> None:
+def _check_scales(settings: Experiment, found: DatasetSummary, trained: dict[str, str]) -> None:
     """With declared data each site scales by its own bit depth, as in the training."""
     for kind, scale in () if settings.data.is_declared else found.scales.items():
         if trained.get(kind) != scale:

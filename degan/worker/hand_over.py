@@ -34,7 +34,7 @@ from degan.training.protocol import Learner
 from degan.worker import unmarked_result
 from degan.worker.best_round import BestRound
 from degan.worker.setup import Setup
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError
 
 
@@ -170,7 +170,7 @@ class HandOver:
 
     # --- taking -------------------------------------------------------------------------------
 
-    def take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.Taken, int] | None:
+    def take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin, int] | None:
         """Load the final model of the others; returns its origin and its step, or None where they have not finished.
 
         Args:

@@ -24,7 +24,7 @@ from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.logs import LOG, undated
 from degan.worker import __main__ as program
-from degan.worker.process.origin import OWN_PROCESS, Origin
+from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
 
 HOST = "127.0.0.1"
@@ -59,7 +59,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     from launch.local.folder import RunFolder
     from launch.output import Output
     from launch.status import table
-    from launch.status.progress import Board
+    from launch.status.progress import ProgressBoard
 
     log = Output()
     signals = Signals()
@@ -69,7 +69,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     with lock.held(folder, log.warn):
         with _on_one_redis(settings) as file, _warnings_shown():
             workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.places)]
-            board = Board(RunFolder(folder), workers, settings.run.steps, settings)
+            board = ProgressBoard(RunFolder(folder), workers, settings.run.steps, settings)
             with table.display(board, log, PLAIN_EVERY_S) as display:
                 for worker in workers:
                     worker.start()
@@ -106,7 +106,7 @@ class _Thread(threading.Thread):
         self._outcome = ""
 
     def state(self, seen: bool) -> str:
-        """As `launch.local.fleet.Worker.state`."""
+        """As `launch.local.fleet.WorkerProcess.state`."""
         return self._outcome or ("training" if seen else "starting")
 
     def stage(self) -> str:
@@ -118,7 +118,7 @@ class _Thread(threading.Thread):
             self._train()
 
     def _train(self) -> None:
-        origin = Origin(signals=self.signals, stream=self._stream)
+        origin = ProcessContext(signals=self.signals, stream=self._stream)
         try:
             code = _work(self.number, self._file, self._folder, self._resume, origin)
         except _Abandoned:
@@ -162,7 +162,7 @@ def _wait(workers: Sequence[_Thread], signals: Signals, tick: Callable[[], None]
     return is_interrupted
 
 
-def _work(worker: int, file: Path, folder: Path, resume: bool, origin: Origin) -> int:
+def _work(worker: int, file: Path, folder: Path, resume: bool, origin: ProcessContext) -> int:
     words = [str(worker), "--config", str(file), "--out", str(folder), *(["--resume", "latest"] if resume else [])]
     return program.main(words, origin)
 

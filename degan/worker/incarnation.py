@@ -25,12 +25,12 @@ from degan.worker.evaluating_site import EvaluatingSite
 from degan.worker.faults import FaultInjector, script
 from degan.worker.isolation import AwaitedError
 from degan.worker.loop import Loop
-from degan.worker.process.origin import OWN_PROCESS, Origin
+from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
-from degan.worker.progress import Progress
+from degan.worker.progress import WorkerProgress
 from degan.worker.rehearse import rehearse
 from degan.worker.setup import Setup
-from peers.chaos.faults import Plan
+from peers.chaos.faults import FaultPlan
 from peers.errors import BusError, DisagreementError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 
 FEATURES = "model (sha256 of the features)"
@@ -53,7 +53,7 @@ class Incarnation:
     out: Path
     signals: Signals | ThreadSignals
     console: Console
-    origin: Origin = OWN_PROCESS
+    origin: ProcessContext = OWN_PROCESS
     resume: str | None = None
     may_take_over: bool = False
     is_first: bool = True
@@ -132,7 +132,7 @@ class Incarnation:
         reading = contextlib.closing(setup.shard)
         with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
             mode = None
-            progress = Progress(self.console, settings)
+            progress = WorkerProgress(self.console, settings)
             try:
                 mode = dispatch.build(self._context(setup, progress)._replace(site=site))
                 progress.start()
@@ -226,7 +226,7 @@ class Incarnation:
                 site_report.leave(setup, self.out, None, self.console.warn)
             raise
 
-    def _set_up(self) -> tuple[Setup, Plan]:
+    def _set_up(self) -> tuple[Setup, FaultPlan]:
         """The worker's data and networks, and the faults that it is to inject."""
         trackers.check(self.settings)
         faults = script(os.environ, self.settings).for_worker(self.worker)
@@ -246,15 +246,15 @@ class Incarnation:
         return setup, faults
 
     def _private_site(self, setup: Setup, is_dry: bool = False) -> object:
-        """As `Context.site`. Raises UsageError: the budget is not enough for a new run, or as `Site`."""
+        """As `Context.site`. Raises UsageError: the budget is not enough for a new run, or as `PrivateSite`."""
         if not self.settings.has_epsilon or self.settings.data.is_test_only:
             return None
         # These load scipy, which other runs do not need.
-        from degan.research.privacy.site import Site
+        from degan.research.privacy.site import PrivateSite
         from degan.runtime.private_rounds import recipe_of
 
         recipe = recipe_of(self.settings, setup.learner)
-        site = Site(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history)
+        site = PrivateSite(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history)
         setup.facts[FEATURES] = recipe.digest
         for line in site.lines():
             self.console.log(line)
@@ -264,7 +264,7 @@ class Incarnation:
             self.console.log(f"computed the features of {len(site.inputs):,} images")
         return site
 
-    def _context(self, setup: Setup, progress: Progress) -> Context:
+    def _context(self, setup: Setup, progress: WorkerProgress) -> Context:
         return Context(
             settings=self.settings,
             worker=self.worker,

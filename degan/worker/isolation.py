@@ -23,7 +23,7 @@ from collections.abc import Callable
 
 from degan.settings.schema.experiment import Experiment
 from degan.utils.command_names import resume_option
-from peers.types import Company
+from peers.types import MembershipView
 
 
 class IsolatedError(Exception):
@@ -62,7 +62,7 @@ class Isolation:
         """Whether old checkpoints may be deleted."""
         return self._since is None or not self._stops
 
-    def note(self, step: int, company: Company, now_s: float) -> None:
+    def note(self, step: int, company: MembershipView, now_s: float) -> None:
         """Note a step that has been trained.
 
         Args:

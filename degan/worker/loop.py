@@ -35,7 +35,7 @@ from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
 from degan.worker.stop import Stop, StopDecision
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, StalledError
 
 

@@ -13,7 +13,7 @@ from degan.runtime.mode import HasRounds, Mode
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance
 from peers.errors import BusError
-from peers.types import Company
+from peers.types import MembershipView
 
 POLL_S = 0.05
 
@@ -41,7 +41,7 @@ class Membership:
         self._is_kept = attendance.is_kept(settings)
         self._record = attendance.read(home, settings.run.log_every) if self._is_kept else attendance.Attendance()
         self._is_changed = self._had_peers = False
-        self._watch: final_model.Watch | None = None
+        self._watch: final_model.FinishWatch | None = None
 
     @property
     def alone_steps(self) -> int:
@@ -60,7 +60,7 @@ class Membership:
                 # The run starts again, so the finish mark is outdated.
                 with contextlib.suppress(BusError):
                     bus.mark_finished(b"", 0)
-            self._watch = final_model.Watch(bus, self._settings)
+            self._watch = final_model.FinishWatch(bus, self._settings)
 
     def wait(self, step: int, save: Callable[[int], None], is_stopped: Callable[[], bool]) -> bool:
         """Between two steps: wait for a peer where the worker must not train alone; False if the user stops it.
@@ -104,7 +104,7 @@ class Membership:
         self._had_peers = True
         return True
 
-    def note(self, step: int, company: Company, has_trained: bool) -> None:
+    def note(self, step: int, company: MembershipView, has_trained: bool) -> None:
         """Note a step, and the peers after it."""
         if not self._is_kept:
             return
@@ -118,7 +118,7 @@ class Membership:
             self._record.note(step, is_alone)
             self._is_changed = True
 
-    def note_taken(self, taken: final_model.Taken) -> None:
+    def note_taken(self, taken: final_model.ModelOrigin) -> None:
         """Note that the worker ends with the final model of another."""
         self._record.giver, self._record.giver_alone_steps = taken
         self._is_changed = True

@@ -25,7 +25,7 @@ from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
 from degan.worker.console import Console
 from degan.worker.setup import Setup
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 

@@ -32,7 +32,7 @@ from degan.storage.runs.folds import POOLED
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
 from degan.training.names import CLASSIFIER, MODEL
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 from degan.worker import describe
 from degan.worker.best_round import BestRound
@@ -41,7 +41,7 @@ from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
 from degan.worker.site_details import SiteDetails
 from degan.worker.trackers import Trackers
-from peers.types import Company
+from peers.types import MembershipView
 
 # Until the first snapshot, samples are drawn after this training time, and again whenever it has doubled.
 FIRST_GRID_S = 40.0
@@ -121,7 +121,7 @@ class Monitor:
         self._since_s = self._seconds(trained_s, self._mode.stats())
         self._began = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
 
-    def note_step(self, step: int, losses: dict[str, float], company: Company) -> None:
+    def note_step(self, step: int, losses: dict[str, float], company: MembershipView) -> None:
         """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
@@ -280,7 +280,7 @@ class Monitor:
     def _save_confusion(self, step: int, counts: list[list[int]]) -> None:
         path = self._journal.folder / CONFUSION
         try:
-            write_whole(path, json.dumps({"step": step, "counts": counts}))
+            write_atomically(path, json.dumps({"step": step, "counts": counts}))
         except OSError as error:
             self._log(f"cannot write {path}: {error.strerror or error}; continuing without it")
 

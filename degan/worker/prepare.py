@@ -32,7 +32,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build
 from degan.training.device import make_current, pick_device
 from degan.utils import backend_flags, console
-from degan.utils.logs import Log, Piped, Screen
+from degan.utils.logs import Log, Piped, TerminalHandler
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
 from degan.worker.rehearse import rehearse
@@ -77,7 +77,7 @@ def prepare(
         UsageError: the data is missing, one of the workers could not train with it, or the memory is too small.
     """
     # The launcher shows standard output as it comes.
-    screen = Screen(sys.stdout)
+    screen = TerminalHandler(sys.stdout)
     screen.setFormatter(Piped())
     log = Log(screen)
     with log.taking_over():
@@ -105,7 +105,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
     Args:
         run: the folder of the run that would be resumed.
     """
-    log = Log(Screen(sys.stdout))
+    log = Log(TerminalHandler(sys.stdout))
     with log.taking_over():
         settings = degan.settings.load(file, code=code).of_run(run or Path(file).parent)
         if settings.data.download and settings.data.root and settings.data.name in DOWNLOADED:

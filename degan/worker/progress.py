@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from degan.reports.text import duration
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics, symptoms
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 from degan.worker.console import Console
 
 LINE_S = 10.0
@@ -47,7 +47,7 @@ class SymptomWatch:
 
     def __init__(self, settings: Experiment):
         self._settings = settings
-        self._worker = Worker(0)
+        self._worker = WorkerRecord(0)
         self._records = Records({0: self._worker})
         self._metrics: dict[str, float] = {}
         self._reported: set[str] = set()
@@ -69,7 +69,7 @@ class SymptomWatch:
         return new
 
 
-class Progress:
+class WorkerProgress:
     """Shows the progress of one incarnation of a worker, from `start` to `close`.
 
     Args:

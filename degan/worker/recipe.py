@@ -18,7 +18,7 @@ import numpy as np
 import degan.settings
 from degan.data.base import Source
 from degan.data.data_set import DataSet
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.sources import dataset, load
 from degan.data.splits import split
 from degan.errors import UsageError, WeightsError
@@ -91,7 +91,7 @@ def _experiment(name: str) -> dict[str, Any]:
 
 
 def blocks_for(
-    found: Found, workers: int, cores: float, has_gpu: bool, is_drawn: bool = False, mode: Mode | None = None
+    found: DatasetSummary, workers: int, cores: float, has_gpu: bool, is_drawn: bool = False, mode: Mode | None = None
 ) -> dict[str, Any]:
     """The blocks of an experiment that depend on the images, on the cores of each worker, and on the mode."""
     photos = _experiment("photos")
@@ -130,12 +130,12 @@ def _with_classes(blocks: dict[str, Any], images: int, workers: int, mode: Mode 
     return blocks
 
 
-def are_sites_small(found: Found, workers: int) -> bool:
+def are_sites_small(found: DatasetSummary, workers: int) -> bool:
     """Whether an even split leaves each worker only a few images of a typical class."""
     return statistics.median(found.train) < FEW_AT_A_SITE * workers
 
 
-def _small_classes(found: Found) -> list[str]:
+def _small_classes(found: DatasetSummary) -> list[str]:
     """A line that names the classes with too few images for a conditional generator, if there are any."""
     small = [f"{name} ({n})" for name, n in zip(found.classes, found.train, strict=True) if n < LEAST_OF_CLASS]
     if not small:
@@ -144,7 +144,7 @@ def _small_classes(found: Found) -> list[str]:
     return [f"too few training images of {named}: samples would resemble them; add images, or remove the class"]
 
 
-def declaration(dataset: DataSet, found: Found) -> dict[str, Any]:
+def declaration(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:
     """The settings of `data` that let other sites map their images onto these."""
     declared: dict[str, Any] = {"channels": found.channels}
     if 1 < len(found.classes) <= MOST_DECLARED:
@@ -221,12 +221,12 @@ def recipe(
     return result | {"warnings": warnings, "proposed": proposed}
 
 
-def _side(found: Found) -> float:
+def _side(found: DatasetSummary) -> float:
     """The geometric mean of the smallest and the largest image's side, so that one thumbnail does not decide."""
     return math.sqrt(min(found.sizes[0]) * min(found.sizes[-1]))
 
 
-def _classifier(plain: dict[str, Any], found: Found, whole: DataSet, minutes: float) -> dict[str, Any]:
+def _classifier(plain: dict[str, Any], found: DatasetSummary, whole: DataSet, minutes: float) -> dict[str, Any]:
     """The blocks and lines of a pretrained classifier, at the largest size that the images and the minutes allow."""
     machine = Machine.for_workers(plain["peers"])
     classes = len(found.classes)
@@ -253,7 +253,9 @@ def _classifier(plain: dict[str, Any], found: Found, whole: DataSet, minutes: fl
     return {"blocks": {"data": {}, "classifier": {"image_size": size}, **timeout}, "lines": lines}
 
 
-def _private(data: Data, found: Found, source: Source, workers: int, classify: bool, epsilon: float) -> dict[str, Any]:
+def _private(
+    data: Data, found: DatasetSummary, source: Source, workers: int, classify: bool, epsilon: float
+) -> dict[str, Any]:
     """The blocks, lines and warnings of a private recipe. All that the blocks take from the images becomes public."""
     classes = len(found.classes)
     if classify and classes < 2:
@@ -283,7 +285,7 @@ def _private(data: Data, found: Found, source: Source, workers: int, classify: b
     return {"blocks": blocks, "lines": [f"{found.summary()}: {what}"], "warnings": warnings}
 
 
-def _gan(plain: dict[str, Any], found: Found, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
+def _gan(plain: dict[str, Any], found: DatasetSummary, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
     """The recipe for the experiment `plain`, without its warnings. Raises WeightsError."""
     folder = degan.settings.build(plain, False).data
     machine = Machine.for_workers(plain["peers"])

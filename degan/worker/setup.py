@@ -20,7 +20,7 @@ import torch
 import degan.settings
 from degan import models, user_code
 from degan.data.base import Source
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.pixels import WIDE
 from degan.data.shard import Shard
@@ -52,13 +52,13 @@ from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Learner
-from degan.training.random_generators import TURN, OwnGenerator, seeded
+from degan.training.random_generators import TURN, WorkerRandomState, seeded
 from degan.training.schedule import share
 from degan.utils.allocator import keep_large_memory
 from degan.utils.seeds import seed_libraries, spawn_seed
 from degan.worker import given_model
 from degan.worker.process import inherited
-from degan.worker.process.origin import OWN_PROCESS, Origin
+from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class LoadedData(NamedTuple):
         history, changes, valid: as of `degan.data.data_set.DataSet`.
     """
 
-    found: Found
+    found: DatasetSummary
     source: Source
     generators: Sequence[Any] = ()
     history: History | None = None
@@ -117,7 +117,12 @@ def check_fit(settings: Experiment, source: Source) -> int:
 
 
 def learner_of(
-    settings: Experiment, source: Source, found: Found, worker: int, device: torch.device, log: Callable[[str], None]
+    settings: Experiment,
+    source: Source,
+    found: DatasetSummary,
+    worker: int,
+    device: torch.device,
+    log: Callable[[str], None],
 ) -> GradientLearner:
     """The learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
     if not settings.run.evaluate_only:
@@ -151,9 +156,9 @@ class Setup:
     classes: tuple[str, ...]
     counts: list[list[int]]
     facts: dict[str, Any]
-    found: Found
+    found: DatasetSummary
     sample_reals: Callable[[int], torch.Tensor] | None
-    origin: Origin = OWN_PROCESS
+    origin: ProcessContext = OWN_PROCESS
     privacy: dict[str, Any] | None = None
     generators: Sequence[Any] | None = None
     history: History | None = None
@@ -161,7 +166,7 @@ class Setup:
 
     @classmethod
     def build(
-        cls, settings: Experiment, worker: int, inception: Path | None = None, origin: Origin = OWN_PROCESS
+        cls, settings: Experiment, worker: int, inception: Path | None = None, origin: ProcessContext = OWN_PROCESS
     ) -> Setup:
         """Load the data, select the shard, build the networks.
 
@@ -201,7 +206,7 @@ class Setup:
         # Dropout uses torch's global generator, and user code may use any.
         seed = spawn_seed(settings.seed, "global", worker)
         if origin.is_thread:
-            generator = OwnGenerator(seed, device)
+            generator = WorkerRandomState(seed, device)
             learner.wrap(generator.hold)
             if in_turn:
                 generator.hold(source)
@@ -330,7 +335,7 @@ def _has_own_networks(settings: Experiment) -> bool:
     return isinstance(settings.model or settings.classifier, AnyOwn)
 
 
-def _data_facts(settings: Experiment, found: Found, source: Source, classes: Sequence[str]) -> dict[str, Any]:
+def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, classes: Sequence[str]) -> dict[str, Any]:
     """What the data of all workers must have in common. A value that may differ names the setting that fixes it."""
     names = list(classes)
     digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
@@ -350,7 +355,7 @@ def _data_facts(settings: Experiment, found: Found, source: Source, classes: Seq
 
 
 def _facts(
-    settings: Experiment, found: Found, source: Source, learner: GradientLearner, classes: Sequence[str]
+    settings: Experiment, found: DatasetSummary, source: Source, learner: GradientLearner, classes: Sequence[str]
 ) -> dict[str, Any]:
     """The values other than settings on which all workers must agree; they must stay small."""
     facts = _data_facts(settings, found, source, classes)

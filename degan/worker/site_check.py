@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.guesses import as_yaml
 from degan.errors import DataError
 from degan.utils import service_terms
@@ -17,7 +17,7 @@ from degan.utils.command_names import INVITED
 from degan.worker.setup import Setup
 
 
-def conclude(found: Found, log: Callable[[str], None]) -> None:
+def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
     """Propose the site's settings; nothing for a worker without an invitation.
 
     Raises:

@@ -14,7 +14,7 @@ from degan.storage.runs import attendance, facts, metrics, outgoing
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.records import Records, whole
+from degan.storage.runs.records import Records, as_count
 from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld
 from degan.storage.runs.verdict import Verdict
 
@@ -77,7 +77,7 @@ class SiteDetails:
         for metric in ("accuracy", metrics.UTILITY.key):
             name = metric + metrics.BY_CLASS
             line = self._records.details.get(name, {}).get(self._worker, {})
-            measured = whole(line.get("step"))
+            measured = as_count(line.get("step"))
             # Step 0 is the untrained model. The lines of earlier releases have no counts.
             if measured and measured <= step and line.get("counts") and line.get("classes"):
                 values = self._records.lists[name][self._worker][measured]

@@ -12,11 +12,11 @@ from degan.runtime import connect, final_model
 from degan.storage.runs import attendance, choice, model_tests, outgoing, provenance, verdict
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 from degan.storage.runs.sites import SiteReport
 from degan.worker.setup import Setup
 from degan.worker.site_details import SiteDetails
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 
@@ -61,7 +61,7 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
 
 def _failure(home: Path, log_every: int) -> SiteReport:
     took_part = attendance.read(home, log_every).took_part
-    logged = [whole(line.get("step")) or 0 for line in read_lines(home / STATS)] if (home / STATS).is_file() else []
+    logged = [as_count(line.get("step")) or 0 for line in read_lines(home / STATS)] if (home / STATS).is_file() else []
     step = max([0, *logged, *(last for _, last in took_part)])
     return SiteReport(step=step, took_part=attendance.size(took_part), has_failed=True)
 

@@ -21,7 +21,7 @@ from degan.runtime.mode import Mode
 from degan.settings.schema.experiment import Experiment
 from degan.worker.isolation import Isolation
 from degan.worker.process.signals import Signals, ThreadSignals
-from peers.types import Company
+from peers.types import MembershipView
 
 
 class StopDecision(enum.Enum):
@@ -75,7 +75,7 @@ class Stop:
             self._mode.ask_to_stop(step)
             self._has_asked_peers = True
 
-    def note_step(self, step: int, company: Company, now_s: float) -> None:
+    def note_step(self, step: int, company: MembershipView, now_s: float) -> None:
         """Note a trained step, the peers after it, and the monotonic time."""
         self.isolation.note(step, company, now_s)
         self.is_agreed = self._mode.is_stopping(step)

@@ -36,7 +36,7 @@ DATABASE = "mlflow.db"
 class Tracker(Protocol):
     """A backend for metrics and images."""
 
-    def describe(self, name: str, kind: metrics.Kind) -> None: ...
+    def describe(self, name: str, kind: metrics.MetricKind) -> None: ...
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None: ...
 
@@ -110,7 +110,7 @@ def _tag(name: str) -> str:
     return word if re.fullmatch(r"[\w -]+([./][\w -]+)*", word) else re.sub(r"[^\w -]", "_", word)
 
 
-def _description(kind: metrics.Kind) -> str:
+def _description(kind: metrics.MetricKind) -> str:
     return f"{kind.word}: {kind.better} is better"
 
 
@@ -122,7 +122,7 @@ class _TensorBoard:
         # The steps after this one are trained again.
         self._writer = SummaryWriter(str(folder), purge_step=step + 1 if step else None, flush_secs=10)
 
-    def describe(self, name: str, kind: metrics.Kind) -> None:
+    def describe(self, name: str, kind: metrics.MetricKind) -> None:
         self._writer.add_text(name, _description(kind))
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
@@ -154,7 +154,7 @@ class _Wandb:
             settings=wandb.Settings(silent=True, console="off", disable_git=True),
         )
 
-    def describe(self, name: str, kind: metrics.Kind) -> None:
+    def describe(self, name: str, kind: metrics.MetricKind) -> None:
         self._run.summary[f"description/{name}"] = _description(kind)
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
@@ -182,7 +182,7 @@ class _Mlflow:
         for key, value in degan.settings.agreed(settings).items():
             self._client.log_param(self._run, key.translate(str.maketrans("()", "--")), str(value)[:500])
 
-    def describe(self, name: str, kind: metrics.Kind) -> None:
+    def describe(self, name: str, kind: metrics.MetricKind) -> None:
         self._client.set_tag(self._run, f"description/{name}", _description(kind))
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:

@@ -18,12 +18,12 @@ from degan.settings.schema.data import Own
 from degan.settings.security import STORED_STUDY
 from degan.storage.artifacts.checkpoints import STUDY
 from degan.worker.setup import Setup
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError
 from peers.wire.header import VERSION
 
 
-def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_model.Taken | None:
+def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_model.ModelOrigin | None:
     """As `degan.runtime.final_model.take`; always None in a study that a later version created."""
     if not (setup.settings.security.study or "").startswith(STORED_STUDY):
         return None

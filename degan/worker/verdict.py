@@ -76,7 +76,7 @@ def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None
     if held_out.has_one_shard(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
         return Verdict(step=step, why_not=held_out.ONE_SHARD)
 
-    judge = baseline.Judge(setup.settings, setup.worker, home, step, setup.shard, progress)
+    judge = baseline.VerdictEvaluator(setup.settings, setup.worker, home, step, setup.shard, progress)
     if (generator := conditional(learner)) is not None and isinstance(evaluator, Evaluator):
         return judge.of_generator(generator, evaluator.utility)
     assert isinstance(evaluator, TaskEvaluator), "a generator without classes has a reason for no verdict"

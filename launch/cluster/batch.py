@@ -27,7 +27,7 @@ from degan.storage.runs import choice
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import read_lines
 from degan.utils import console
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.rank import worker_number
 from launch import processes
 from launch.hosts import agent
@@ -67,7 +67,7 @@ def _run(run: Path, words: list[str]) -> int:
             meeting, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}"
         )
         mine = degan.settings.changed(settings, peers=urls)
-        write_whole(local_folder / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
+        write_atomically(local_folder / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
         os.environ.update(ONE_TASK if settings.is_script else {})
         signals = list[int]()
         code = _work(number, local_folder / SETTINGS, run, words, signals.append)
@@ -99,7 +99,7 @@ def _exit_unfinished(number: int, frame: FrameType | None) -> None:
 
 def _exchange_addresses(meeting: Path, number: int, workers: int, url: str) -> list[str]:
     """Publish this node's address, and wait for the others'."""
-    write_whole(meeting / str(number), url, mode=PRIVATE)
+    write_atomically(meeting / str(number), url, mode=PRIVATE)
     files = [meeting / str(other) for other in range(workers)]
     if missing := _await(files, ADDRESS_TIMEOUT_S):
         raise UsageError(

@@ -18,7 +18,7 @@ import jinja2
 import yaml
 
 from degan.errors import UsageError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.command_names import as_called
 
 # The port of the Redis in each container.
@@ -66,7 +66,7 @@ def check_gpus(gpus: int) -> None:
 def write_new(path: Path, text: str, mode: int | None = None) -> None:
     """Write the file of `--out` atomically. Raises UsageError: it exists, or cannot be written."""
     try:
-        write_whole(path, text, mode=mode, may_replace=False)
+        write_atomically(path, text, mode=mode, may_replace=False)
     except FileExistsError:
         raise UsageError(f"{path} exists already; choose another --out") from None
     except OSError as error:

@@ -12,7 +12,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option
 from degan.storage.runs.folder import glance
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from launch import processes
@@ -74,13 +74,13 @@ def run(
     parcel = code_option.parcel(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_whole(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
+    write_atomically(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
     settings = degan.settings.changed(experiment, peers=experiment.places)
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
     for name, content in parcel.files.items():
         (folder / name).write_text(content, encoding="utf-8")
     text = script_of(experiment, folder, options, parcel.words(str(folder)))
-    write_whole(script, text, mode=0o755)
+    write_atomically(script, text, mode=0o755)
     if not is_submitted:
         log.show(f"sbatch {shlex.quote(str(script))}")
         return 0

@@ -113,6 +113,6 @@ class Follower:
     def _digests(self, number: int | None) -> dict[str, str]:
         if number is not None:
             return experiments.digests_of(self._file, number)
-        if study_folder.as_leader(self._file) is None:
+        if study_folder.organiser_settings(self._file) is None:
             return {}
         return study_folder.digests(study_folder.inputs_of(study_folder.folder_of(self._file, None), self._file))

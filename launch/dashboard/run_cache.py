@@ -114,7 +114,7 @@ class ListEntry:
     is_running: bool = False
 
 
-class Shelf:
+class RunCache:
     """All runs by their names, which are unique.
 
     Args:

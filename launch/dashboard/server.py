@@ -45,7 +45,7 @@ from degan.storage.runs import images
 from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log
 from launch.dashboard.follower import Follower
-from launch.dashboard.run_cache import Part, Shelf
+from launch.dashboard.run_cache import Part, RunCache
 
 COMMAND = "degan dashboard"
 POLICY = "default-src 'none'; img-src 'self' data:; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'"
@@ -55,7 +55,7 @@ LOOK_S, ALIVE_S = 1.0, 15.0
 GONE = (KeyError, UsageError, OSError)
 
 
-def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None) -> Starlette:
+def build(shelf: RunCache, token: str | None = None, hosts: list[str] | None = None) -> Starlette:
     """The application.
 
     Args:
@@ -86,12 +86,12 @@ def build(shelf: Shelf, token: str | None = None, hosts: list[str] | None = None
             return _absent()
         # The URL contains the step, so a browser may cache the image.
         headers = HEADERS | {"Cache-Control": "private, max-age=600"}
-        return Response(images.whole_png(path), media_type="image/png", headers=headers)
+        return Response(images.read_png(path), media_type="image/png", headers=headers)
 
     def file(request: Request) -> Response:
         folder = shelf.folder(request.path_params["name"])
         wanted = request.path_params["file"]
-        if wanted not in read_run(folder, has_pictures=False).files or not _is_in(folder, folder / wanted):
+        if wanted not in read_run(folder, with_images=False).files or not _is_in(folder, folder / wanted):
             return _absent()
         return FileResponse(folder / wanted, media_type="text/plain", headers=HEADERS)
 
@@ -223,10 +223,10 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
         for file in nodes:
             stack.enter_context(closing(Follower(file, Path(home))))
-        return _serve(Shelf([*map(Path, roots), *[Path(home)] * bool(nodes)]), bind, port, log)
+        return _serve(RunCache([*map(Path, roots), *[Path(home)] * bool(nodes)]), bind, port, log)
 
 
-def _serve(shelf: Shelf, bind: str, port: int, log: Log) -> int:
+def _serve(shelf: RunCache, bind: str, port: int, log: Log) -> int:
     is_local = bind == "localhost" or _is_loopback(bind)
     token = None if is_local else secrets.token_urlsafe(16)
     try:

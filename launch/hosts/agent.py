@@ -32,7 +32,7 @@ from typing import IO, Any, cast
 from degan.errors import UsageError
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs.folder import METRICS, STATS
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import EVENTS, LOG
 from degan.utils.pid_files import hand_over, hold, holder
 from launch import processes
@@ -100,7 +100,7 @@ def start_redis(folder: str, program: str, password: str, port: int = 0) -> dict
     except OSError as error:
         raise UsageError(f"port {port} cannot be used: {error.strerror}; choose another port, or omit it") from None
     conf = nodes.plain_conf(port, password) + f'daemonize no\ndir "{home}"\n'
-    write_whole(home / "redis.conf", conf, mode=PRIVATE)
+    write_atomically(home / "redis.conf", conf, mode=PRIVATE)
     # A scheduler sends the workers' checkpoint signal to all processes of a job, so Redis must ignore it.
     command = processes.ignoring([signal.SIGUSR1, signal.SIGUSR2], [program, str(home / "redis.conf")])
     with open(home / "log.txt", "ab") as log:
@@ -120,7 +120,7 @@ def start_worker(
     """Write the run's files, and start a worker in the run's folder, or in its own folder for a script."""
     home = Path(folder)
     for name, text in files.items():
-        write_whole(home / Path(name).name, text, mode=PRIVATE)
+        write_atomically(home / Path(name).name, text, mode=PRIVATE)
     (home / f"w{number}.exit").unlink(missing_ok=True)
     command = ["sh", "-c", KEEP_CODE, "sh", str(home / f"w{number}.exit")]
     command += [*(["env", "DEGAN_LAUNCHED=1"] if is_script else []), sys.executable, "-m", "degan.worker"]

@@ -35,13 +35,13 @@ from degan.storage.runs.folder import (
     STATS,
     WITHOUT_PEERS,
     Run,
-    check_is_one,
+    check_single_run,
     read_run,
     worker_folders,
 )
 from degan.storage.runs.lines import parse, read_lines, read_object
 from degan.storage.runs.model_names import OWN
-from degan.storage.runs.records import whole
+from degan.storage.runs.records import as_count
 from degan.utils.atomic import beside, move_over
 from degan.utils.console import as_line
 from degan.utils.logs import EVENTS, LOG, Log, dated
@@ -124,7 +124,7 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
 
 
 def _read(folder: Path) -> SourceRun:
-    check_is_one(folder)
+    check_single_run(folder)
     try:
         run, homes = read_run(folder), worker_folders(folder)
         stats = {number: _texts(home / STATS) for number, home in homes.items()}
@@ -291,8 +291,8 @@ def _metrics(parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> lis
     for at, part in enumerate(parts):
         path = part.folder / METRICS
         for line in read_lines(path) if path.is_file() else []:
-            lines = by_worker.setdefault(whole(line.get("worker")), {}).setdefault(at, [])
-            lines.append((whole(line.get("step")) or 0, json.dumps(line)))
+            lines = by_worker.setdefault(as_count(line.get("worker")), {}).setdefault(at, [])
+            lines.append((as_count(line.get("step")) or 0, json.dumps(line)))
     taken = []
     for number, by_part in by_worker.items():
         own = next(

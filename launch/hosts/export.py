@@ -10,7 +10,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.settings import parse
 from degan.storage.runs import identities
-from degan.storage.runs.audit_log import Record
+from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
 from degan.storage.runs.model_names import OWN
 from degan.storage.runs.outgoing import BY_NAME, kind_of_file
@@ -49,7 +49,7 @@ def record(folder: Path, names: Sequence[Path]) -> None:
     path = min(folder.glob(f"w*/{SENT}"), default=None)
     if path is None:
         return
-    with contextlib.closing(Record(path, f"copy-{os.urandom(4).hex()}")) as lines:
+    with contextlib.closing(AuditLog(path, f"copy-{os.urandom(4).hex()}")) as lines:
         for name in names:
             try:
                 content = (folder / name).read_bytes()

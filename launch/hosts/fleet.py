@@ -20,18 +20,18 @@ from typing import Any
 from degan.errors import UsageError
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.console import FIX
 from degan.utils.logs import LOG, Log
 from launch import processes
 from launch.hosts.ssh import Host, LostError
-from launch.local.fleet import AnyFleet, Worker
+from launch.local.fleet import AnyFleet, WorkerProcess
 
 POLL_S = 1.0
 LAST_POLL_S = 30.0
 
 
-class HostWorker(Worker):
+class HostWorker(WorkerProcess):
     """A worker on a host. `there` is the run's folder on that host, and `pid` is the remote process."""
 
     def __init__(self, number: int, host: Host, there: str, folder: Path, words: Sequence[str]) -> None:
@@ -164,7 +164,7 @@ class HostFleet(AnyFleet[HostWorker]):
         """Append to or replace a file of the run folder. A failure is not fatal: the hosts have the originals."""
         try:
             if is_new:
-                write_whole(self._run / name, data)
+                write_atomically(self._run / name, data)
                 return
             with open(self._run / name, "ab") as file:
                 file.write(data)

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from degan.errors import UsageError
 from degan.settings import Experiment, redis_urls
 from degan.settings.security import CA, CERTIFICATE, KEY, user_of
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 
 CONF, USERS = "redis.conf", "users.acl"
 CA_KEY = "ca.key"
@@ -29,7 +29,7 @@ COMMANDS = (
 
 
 @dataclass(frozen=True)
-class Node:
+class NodeAddress:
     """The address of a worker's Redis.
 
     Attributes:
@@ -55,7 +55,7 @@ class Node:
         return f"rediss://{host}:{self.port}{database}" + (f"?socket={quote(self.socket)}" if self.socket else "")
 
 
-def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
+def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[NodeAddress]:
     """Each worker's node.
 
     Args:
@@ -83,11 +83,11 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[Node]:
     return nodes
 
 
-def _node(url: str, where: str) -> Node:
+def _node(url: str, where: str) -> NodeAddress:
     address = redis_urls.parse(url, where)
     if not address.host:
         raise UsageError(f"{where}: a unix socket names no host that the others could reach; write redis://host:6379")
-    return Node(address.host, address.port, address.database, address.socket)
+    return NodeAddress(address.host, address.port, address.database, address.socket)
 
 
 def new_password() -> str:
@@ -99,10 +99,10 @@ def write_secrets(folder: Path, files: Mapping[str, str | bytes]) -> None:
     """Write new files into a folder, in order. A new folder is readable only by its owner. Raises OSError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in files.items():
-        write_whole(folder / name, content, mode=0o644 if name in PUBLIC else PRIVATE, may_replace=False)
+        write_atomically(folder / name, content, mode=0o644 if name in PUBLIC else PRIVATE, may_replace=False)
 
 
-def users(run: str, nodes: Sequence[Node], place: tuple[str, int], passwords: Sequence[str]) -> str:
+def users(run: str, nodes: Sequence[NodeAddress], place: tuple[str, int], passwords: Sequence[str]) -> str:
     """Return the users.acl of the node at `place`: its workers may write their own keys, and all workers may read.
 
     Args:
@@ -131,7 +131,7 @@ def plain_conf(port: int, password: str) -> str:
     return "\n".join([f"port {port}", f'requirepass "{password}"', *SETTINGS]) + "\n"
 
 
-def conf(node: Node, is_local: bool) -> str:
+def conf(node: NodeAddress, is_local: bool) -> str:
     """The redis.conf of a secured node; its paths are relative to the folder in which redis-server is started."""
     lines = [
         "# Start it in this folder: redis-server redis.conf",

@@ -13,7 +13,7 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.storage.runs.lines import read_object
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
 from launch.hosts.ssh import Host, LostError
 
@@ -35,7 +35,7 @@ def write(run: Path, hosts: Sequence[Host], folders: Mapping[str, str]) -> None:
         }
         for host in hosts
     }
-    write_whole(run / FILE, json.dumps(by_target, indent=2))
+    write_atomically(run / FILE, json.dumps(by_target, indent=2))
 
 
 def _read(run: Path) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice, lock
 from degan.storage.runs.folder import METRICS, STATS
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import EVENTS, LOG, Log
 from degan.utils.paths import run_folder
 from launch.hosts import collect, places
@@ -44,7 +44,7 @@ from launch.local.plan import Limits, PlannedWorker, check_agreement, check_new,
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
-from launch.status.progress import Board
+from launch.status.progress import ProgressBoard
 
 LEAST_FREE_BYTES = 400_000_000
 
@@ -173,12 +173,12 @@ def run(plan: HostsPlan, log: Output) -> int:
 
 def _watch(
     plan: HostsPlan, workers: Sequence[HostWorker], interrupts: Interrupts, log: Output
-) -> tuple[RunOutcome, Board]:
+) -> tuple[RunOutcome, ProgressBoard]:
     """Follow the workers until none is left."""
     fleet = HostFleet(workers, plan.out, log)
     fleet.start()
     try:
-        board = Board(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
+        board = ProgressBoard(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
         with table.display(board, log, plan.limits.plain_every_s) as display:
             survives_errors = plan.experiment.is_script
             return Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors).run(), board
@@ -187,7 +187,7 @@ def _watch(
 
 
 def _conclude(
-    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: Board, ending: RunOutcome, log: Log
+    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: ProgressBoard, ending: RunOutcome, log: Log
 ) -> bool:
     """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
     # Workers that exited before their first line left nothing to copy. A stopped run needs its folders to resume.
@@ -283,7 +283,7 @@ def _start(
     settings = degan.settings.dump(
         degan.settings.changed(plan.experiment, peers=[urls[host.target] for host in plan.hosts])
     )
-    write_whole(plan.out / SETTINGS, without_passwords(settings))
+    write_atomically(plan.out / SETTINGS, without_passwords(settings))
     for name in (METRICS, f"w*/{STATS}", f"w*/{LOG}", f"w*/{EVENTS}"):
         # The hosts have these files, and will send them again.
         for path in plan.out.glob(name):

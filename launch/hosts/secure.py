@@ -17,7 +17,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
 from launch.hosts import nodes
 from launch.hosts.certificates import Authority, is_local
@@ -58,7 +58,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     try:
         nodes.write_secrets(folder, {CA: authority.certificate, CA_KEY: authority.key})
         folder.chmod(0o700)
-        write_whole(folder / SETTINGS, degan.settings.dump(settings), mode=0o644)
+        write_atomically(folder / SETTINGS, degan.settings.dump(settings), mode=0o644)
         for worker, node in enumerate(places):
             certificate, key = authority.issue(f"worker-{worker}", [node.host])
             files: dict[str, str | bytes] = {
@@ -79,7 +79,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     return 0
 
 
-def _leads(places: Sequence[nodes.Node], worker: int) -> bool:
+def _leads(places: Sequence[nodes.NodeAddress], worker: int) -> bool:
     """Whether a worker is the first of those that share its Redis, so that its folder gets the server's files."""
     return places[worker].place not in [node.place for node in places[:worker]]
 
@@ -90,7 +90,7 @@ def _check_free(folder: Path, workers: int) -> None:
             raise UsageError(f"{folder} has {name} already; choose another --out, or remove the old folder")
 
 
-def _instructions(folder: Path, places: Sequence[nodes.Node], until: datetime.datetime) -> list[str]:
+def _instructions(folder: Path, places: Sequence[nodes.NodeAddress], until: datetime.datetime) -> list[str]:
     at = shlex.quote(str(folder))
     lines = [
         f"made {folder}, valid until {until:%Y-%m-%d}; make a new one before then",

@@ -17,15 +17,15 @@ from degan.utils.logs import LOG, undated
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.local.folder import RunFolder
-from launch.local.forks import Call
-from launch.local.plan import Plan
+from launch.local.forks import WorkerCall
+from launch.local.plan import LocalPlan
 from launch.local.starters import starter_of
 
 
-class Worker:
+class WorkerProcess:
     """One worker's process, its folder and its log."""
 
-    def __init__(self, plan: Plan, number: int, folder: Path) -> None:
+    def __init__(self, plan: LocalPlan, number: int, folder: Path) -> None:
         self.number = number
         self.folder = folder
         self.log = folder / LOG
@@ -34,7 +34,7 @@ class Worker:
         self.by_hand = plan.by_hand(number)
         with open(self.log, "ab") as log:
             self._log_start = log.tell()
-        self.call = Call(plan.worker_words(number, plan.resume), self.log)
+        self.call = WorkerCall(plan.worker_words(number, plan.resume), self.log)
         # Set by the fleet, which starts the worker.
         self.process: processes.Process
 
@@ -76,7 +76,7 @@ class Worker:
         return processes.last_lines(self.log, start=self._log_start)
 
 
-W_co = TypeVar("W_co", bound=Worker, covariant=True)
+W_co = TypeVar("W_co", bound=WorkerProcess, covariant=True)
 
 
 class AnyFleet(abc.ABC, Generic[W_co]):
@@ -127,10 +127,10 @@ class AnyFleet(abc.ABC, Generic[W_co]):
         """Signal all workers, then kill and return those still running after `grace_s`."""
 
 
-class Fleet(AnyFleet[Worker]):
+class Fleet(AnyFleet[WorkerProcess]):
     """The workers of a run on this machine."""
 
-    def __init__(self, plan: Plan, folder: RunFolder) -> None:
+    def __init__(self, plan: LocalPlan, folder: RunFolder) -> None:
         super().__init__()
         self._plan = plan
         self._folder = folder
@@ -147,7 +147,7 @@ class Fleet(AnyFleet[Worker]):
             UsageError: a worker's folder or log cannot be written, or no process can be started.
         """
         try:
-            workers = [Worker(self._plan, n, self._folder.worker(n)) for n in range(self._plan.workers)]
+            workers = [WorkerProcess(self._plan, n, self._folder.worker(n)) for n in range(self._plan.workers)]
             groups = [[workers[number].call for number in group] for group in self._plan.groups]
             for worker, process in zip(workers, self._starter.start(groups), strict=True):
                 worker.process = process
@@ -159,7 +159,7 @@ class Fleet(AnyFleet[Worker]):
         """Kill all of the launcher's workers now."""
         self._starter.close()
 
-    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[Worker]:
+    def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[WorkerProcess]:
         ours = [worker.process for worker in self.running]
         for worker in self.adopted:
             processes.signal_pid(worker.adopted_pid, number)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.storage.runs.folder import SETTINGS
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 
 class RunFolder:
@@ -51,7 +51,7 @@ class RunFolder:
     def write(self, name: str, text: str) -> Path:
         """Write a file atomically."""
         path = self.track(name)
-        write_whole(path, text)
+        write_atomically(path, text)
         return path
 
     def track(self, name: str) -> Path:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from launch import processes
 
 
-class Call(NamedTuple):
+class WorkerCall(NamedTuple):
     """One worker's invocation: its command-line arguments, and the file for its output."""
 
     words: list[str]
@@ -34,7 +34,7 @@ class Client:
         self._forked = [Forked(self)]
         self.preparation = self._forked[0]
 
-    def ask(self, groups: Sequence[Sequence[Call]]) -> list[Forked]:
+    def ask(self, groups: Sequence[Sequence[WorkerCall]]) -> list[Forked]:
         """Request one process per group of calls. Returns a handle for each call, whose pid arrives later.
 
         Raises:

@@ -70,7 +70,7 @@ class Limits:
 
 
 @dataclass(frozen=True)
-class Plan:
+class LocalPlan:
     """One local run, checked and not yet started."""
 
     experiment: Experiment
@@ -171,7 +171,7 @@ def make(
     code: str | None = None,
     commands: Commands | None = None,
     limits: Limits | None = None,
-) -> Plan:
+) -> LocalPlan:
     """Resolve the settings and do all checks that need no writing.
 
     Args:
@@ -208,7 +208,7 @@ def make(
     options += ["--isolated"] if isolated else []
     options += ["--per-process", str(per_process)] if per_process is not None else []
     options += code_option.words(code)
-    return Plan(
+    return LocalPlan(
         experiment=experiment,
         out=folder,
         program=program,

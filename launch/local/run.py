@@ -20,12 +20,12 @@ from launch.local import pages
 from launch.local.dry_run import check_data
 from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
-from launch.local.plan import Plan, check_folder, listed, make
+from launch.local.plan import LocalPlan, check_folder, listed, make
 from launch.local.servers import Servers
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
-from launch.status.progress import Board
+from launch.status.progress import ProgressBoard
 
 
 def command(
@@ -40,7 +40,7 @@ def command(
     return run(plan, log, command_line)
 
 
-def run(plan: Plan, log: Output, command_line: list[str]) -> int:
+def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     """Start the run, watch it, and log how it ended. No started process is left running.
 
     Args:
@@ -59,7 +59,7 @@ def run(plan: Plan, log: Output, command_line: list[str]) -> int:
         return _run(plan, log, command_line)
 
 
-def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
+def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     folder, servers = RunFolder(plan.out), Servers(plan.program)
     fleet = Fleet(plan, folder)
     with Interrupts() as interrupts:
@@ -72,7 +72,7 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
                 log.forget_log()
                 folder.discard()
                 raise
-            board = Board(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
+            board = ProgressBoard(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
                 # With a secure sum, the others would wait forever for the failed site.
                 survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
@@ -90,7 +90,7 @@ def _run(plan: Plan, log: Output, command_line: list[str]) -> int:
 
 
 def _start(
-    plan: Plan,
+    plan: LocalPlan,
     folder: RunFolder,
     servers: Servers,
     fleet: Fleet,
@@ -129,7 +129,7 @@ def log_start(log: Log, workers: int, resume: bool, folder: Path) -> None:
     log.record("started")
 
 
-def _prepare(plan: Plan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
+def _prepare(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
     """Prepare the data and the metrics' classifier, once for all workers, before the first worker starts."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = fleet.prepare(output, errors)
@@ -176,7 +176,7 @@ def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) ->
 def conclude(
     resume_command: str,
     folder: Path,
-    board: Board,
+    board: ProgressBoard,
     log: Log,
     ending: RunOutcome,
     report: Callable[[], None],

@@ -15,8 +15,8 @@ from typing import IO, Protocol
 
 from degan.errors import UsageError
 from launch import processes
-from launch.local.forks import Call, Client, Forked
-from launch.local.plan import Plan
+from launch.local.forks import Client, Forked, WorkerCall
+from launch.local.plan import LocalPlan
 
 # A fork takes milliseconds; taking this long means that the machine is swapping.
 FORK_S = 60.0
@@ -32,7 +32,7 @@ class Starter(Protocol):
             settings: the experiment file of the run.
         """
 
-    def start(self, groups: Sequence[Sequence[Call]]) -> Sequence[processes.Process]:
+    def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
         """Start a process for each group of workers; returns the process of each worker.
 
         Raises:
@@ -43,7 +43,7 @@ class Starter(Protocol):
         """Kill every started process that is still running. Idempotent."""
 
 
-def starter_of(plan: Plan) -> Starter:
+def starter_of(plan: LocalPlan) -> Starter:
     """The plan's way to start workers."""
     return Isolated(plan) if plan.isolated or plan.experiment.is_script else Forks(plan)
 
@@ -51,7 +51,7 @@ def starter_of(plan: Plan) -> Starter:
 class Isolated:
     """Each worker is a process that loads the libraries and the data itself."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: LocalPlan) -> None:
         self._commands, self._code_words = plan.commands, plan.code_words
         self._environment = _environment_of(plan)
         self._started: list[processes.Process] = []
@@ -59,7 +59,7 @@ class Isolated:
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
         return processes.start([*self._commands.prepare, "--config", str(settings), *self._code_words], output, errors)
 
-    def start(self, groups: Sequence[Sequence[Call]]) -> Sequence[processes.Process]:
+    def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
         for (call,) in groups:
             with open(call.log, "ab") as log:
                 command = [*self._commands.worker, *call.words]
@@ -70,7 +70,7 @@ class Isolated:
         processes.stop(self._started, None, 0.0)
 
 
-def _environment_of(plan: Plan) -> dict[str, str]:
+def _environment_of(plan: LocalPlan) -> dict[str, str]:
     """Return a worker's environment. Scripts share the cores; a single one gets all, as it would without degan."""
     settings = plan.experiment
     environment = processes.environment_for_degan(one_thread=not settings.is_script)
@@ -83,7 +83,7 @@ def _environment_of(plan: Plan) -> dict[str, str]:
 class Forks:
     """All workers are forks of one server, which first prepares the data."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: LocalPlan) -> None:
         self._command = plan.commands.forks
         self._code_words = plan.code_words
         self._closing = contextlib.ExitStack()
@@ -101,7 +101,7 @@ class Forks:
         self._closing.callback(lambda: processes.stop([*self._started, self._server], None, 0.0))
         return Preparation(self._server, self._client.preparation)
 
-    def start(self, groups: Sequence[Sequence[Call]]) -> Sequence[processes.Process]:
+    def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
         deadline = time.monotonic() + FORK_S
         try:
             started = self._client.ask(groups)

@@ -20,7 +20,7 @@ from degan.utils.console import FIX, ISOLATED
 from degan.utils.logs import Log, undated
 from launch import processes
 from launch.interrupts import Interrupts
-from launch.local.fleet import AnyFleet, Worker
+from launch.local.fleet import AnyFleet, WorkerProcess
 from launch.local.plan import Limits
 from launch.local.servers import Servers
 
@@ -34,8 +34,8 @@ class RunOutcome:
     """How the run ended: the exit code, the worker whose error ended the run, and the workers that ended alone."""
 
     exit_code: int
-    failed: Worker | None = None
-    alone: tuple[Worker, ...] = ()
+    failed: WorkerProcess | None = None
+    alone: tuple[WorkerProcess, ...] = ()
 
 
 class Supervisor:
@@ -43,7 +43,7 @@ class Supervisor:
 
     def __init__(
         self,
-        fleet: AnyFleet[Worker],
+        fleet: AnyFleet[WorkerProcess],
         servers: Servers | None,
         interrupts: Interrupts,
         log: Log,
@@ -61,16 +61,16 @@ class Supervisor:
         self._log = log
         self._limits = limits
         self._update = update
-        self._lost: list[Worker] = []
-        self._alone: list[Worker] = []
+        self._lost: list[WorkerProcess] = []
+        self._alone: list[WorkerProcess] = []
         self._goes_on = survives_errors
-        self._failed: list[Worker] = []
+        self._failed: list[WorkerProcess] = []
         self._awaited: list[int] = []
 
     def run(self) -> RunOutcome:
         """Watch until all workers have ended, those restarted by hand included."""
         while True:
-            failed: list[Worker] = []
+            failed: list[WorkerProcess] = []
             for worker in self._fleet.newly_ended():
                 if worker.code == ISOLATED:
                     self._log_alone(worker)
@@ -97,7 +97,7 @@ class Supervisor:
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
             self._log.log(f"the Redis server at {server.url} has ended ({how}); its log: {server.log}{lines}")
 
-    def _log_died(self, worker: Worker) -> None:
+    def _log_died(self, worker: WorkerProcess) -> None:
         self._lost.append(worker)
         self._log.record("lost", worker.number)
         others = "; the others continue" if self._fleet.running else ""
@@ -106,7 +106,7 @@ class Supervisor:
             f"Its log: {worker.log}\nrestart it with: {worker.by_hand}"
         )
 
-    def _log_alone(self, worker: Worker) -> None:
+    def _log_alone(self, worker: WorkerProcess) -> None:
         self._alone.append(worker)
         self._log.record("lost", worker.number)
         self._log.log(
@@ -114,13 +114,13 @@ class Supervisor:
             f"({processes.how_it_ended(worker.code)}). Its log: {worker.log}"
         )
 
-    def _log_left_out(self, worker: Worker) -> None:
+    def _log_left_out(self, worker: WorkerProcess) -> None:
         self._failed.append(worker)
         others = "; the others continue" if self._fleet.running else ""
         said = undated("".join(worker.last_lines()[-1:]))
         self._log.log(f"worker {worker.number} has failed{others}: {said}")
 
-    def _log_failed(self, worker: Worker, how: str, more: str = "") -> None:
+    def _log_failed(self, worker: WorkerProcess, how: str, more: str = "") -> None:
         why = f"worker {worker.number} {how}"
         self._log.log(why + more)
         self._log.record("failed", worker.number, why)
@@ -145,7 +145,7 @@ class Supervisor:
             return RunOutcome(ISOLATED, alone=tuple(self._alone))
         return RunOutcome(1 if self._lost else 0)
 
-    def _stop_others(self, failed: Worker) -> RunOutcome:
+    def _stop_others(self, failed: WorkerProcess) -> RunOutcome:
         code = failed.code
         assert code is not None, "the worker has ended"
         how = processes.how_it_ended(code)

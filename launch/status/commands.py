@@ -22,13 +22,13 @@ from degan.reports.labels import Labels
 from degan.reports.text import duration
 from degan.settings.loading import FILE
 from degan.storage.runs import facts, sites, state
-from degan.storage.runs.folder import METRICS, Run, RunReader, check_is_one
+from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.hosts import places
 from launch.status import table
-from launch.status.progress import Row
+from launch.status.progress import WorkerRow
 from launch.study import invitation
 
 WATCH_S = 2.0
@@ -79,7 +79,7 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
         yield from _snapshots_of_queue(target, is_watched, numbers)
         return
     if folder.is_dir():
-        check_is_one(folder)
+        check_single_run(folder)
         reader = RunReader(folder)
         yield _snapshot_of(reader.glance())
         while is_watched:
@@ -134,7 +134,7 @@ def _as_experiment(target: str) -> Iterator[None]:
 
 def _snapshot_of(run: Run) -> Snapshot:
     rows = [
-        Row(worker, run.planned_steps or 0, run, state.of_worker(run, number), settings=run.experiment)
+        WorkerRow(worker, run.planned_steps or 0, run, state.of_worker(run, number), settings=run.experiment)
         for number, worker in run.workers.items()
     ]
     text = table.aligned(rows, table.LIVE, width=WIDTH)

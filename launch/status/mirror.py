@@ -16,7 +16,7 @@ from degan.reports.labels import Labels
 from degan.settings import Experiment
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import LOG, dated
 from launch.status import remote
 
@@ -37,7 +37,7 @@ class Mirror:
         self._states: dict[int, str] = {}
         self._noted: dict[tuple[int, str], int] = {}
         folder.mkdir(parents=True, exist_ok=True)
-        write_whole(folder / SETTINGS, without_passwords(degan.settings.dump(settings)))
+        write_atomically(folder / SETTINGS, without_passwords(degan.settings.dump(settings)))
         if settings.security.study is not None:
             # These files identify a site by its number, which may now belong to another site.
             for path in (folder / METRICS, *folder.glob(f"w[0-9]*/{STATS}")):
@@ -90,7 +90,7 @@ class Mirror:
         return True
 
 
-def _is_lost(known: sites.Site, now: sites.Site) -> bool:
+def _is_lost(known: sites.SiteRecord, now: sites.SiteRecord) -> bool:
     """Whether the relay no longer has a site's report, and has nothing newer of that site."""
     if now.state in ("missing", "no answer"):
         return True

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from launch.status.progress import Board
+from launch.status.progress import ProgressBoard
 
 REDRAW_S = 1.0
 
@@ -21,7 +21,7 @@ def is_kernel() -> bool:
 class NotebookDisplay:
     """A progress bar above the text that `describe` returns; both are removed at the end."""
 
-    def __init__(self, board: Board, describe: Callable[[], str]) -> None:
+    def __init__(self, board: ProgressBoard, describe: Callable[[], str]) -> None:
         self._board = board
         self._describe = describe
         self._drawn_s = time.monotonic()

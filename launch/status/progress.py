@@ -1,4 +1,4 @@
-"""Follows the growing files of a running run: one `Row` for each worker, and the overall progress."""
+"""Follows the growing files of a running run: one `WorkerRow` for each worker, and the overall progress."""
 
 from __future__ import annotations
 
@@ -17,15 +17,14 @@ from degan.storage.runs.events import Activities
 from degan.storage.runs.feed import Feed
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.records import Records
-from degan.storage.runs.records import Worker as Record
+from degan.storage.runs.records import Records, WorkerRecord
 from launch.local.folder import RunFolder
 
 EVALUATING, FINISHING = "evaluating", "finishing"
 
 
-class Worker(Protocol):
-    """A worker as `Board` needs it: a local or remote process, or a thread."""
+class TrackedWorker(Protocol):
+    """A worker as `ProgressBoard` needs it: a local or remote process, or a thread."""
 
     number: int
     stats: Tail
@@ -38,14 +37,14 @@ class Worker(Protocol):
 
 
 @dataclass
-class Row:
+class WorkerRow:
     """One worker's row of every table: its own record, and all records for the values of the run.
 
     `stage` is what a worker does instead of training steps. `settings` are the run's, if known. `ended` is
     the step at which `run.patience` has ended it.
     """
 
-    record: Record
+    record: WorkerRecord
     total: int
     records: Records
     state: str = "starting"
@@ -62,7 +61,7 @@ class Row:
         return self.record.number
 
 
-class Progress(NamedTuple):
+class RunProgress(NamedTuple):
     """The steps of the slowest worker, out of `total`, and the seconds since the start and to the end.
 
     `left_s` is None where no speed is known yet. `stage` is what the workers do while none of them takes steps.
@@ -75,14 +74,14 @@ class Progress(NamedTuple):
     stage: str = ""
 
 
-class Board:
+class ProgressBoard:
     """Follows the files of a run; `update` is cheap enough for a few calls a second.
 
     The records are those of the whole run, also where it was resumed.
     """
 
     def __init__(
-        self, folder: RunFolder, workers: Sequence[Worker], total: int, settings: Experiment | None = None
+        self, folder: RunFolder, workers: Sequence[TrackedWorker], total: int, settings: Experiment | None = None
     ) -> None:
         self._began_s = time.monotonic()
         # The first known step of the slowest worker, and its time.
@@ -92,7 +91,7 @@ class Board:
             self._feed.follow(worker.number, worker.stats)
         self.records = self._feed.records
         self.rows = [
-            Row(self.records.workers[worker.number], total, self.records, settings=settings) for worker in workers
+            WorkerRow(self.records.workers[worker.number], total, self.records, settings=settings) for worker in workers
         ]
         self._workers = workers
         self._folder = folder
@@ -125,7 +124,7 @@ class Board:
                 row.total = total
             self._awaits_total = not any(row.record.step and row.state != "starting" for row in self.rows)
 
-    def progress(self) -> Progress:
+    def progress(self) -> RunProgress:
         """The progress of the slowest worker that has not died."""
         now_s = time.monotonic()
         rows = [row for row in self.rows if row.state != "died"] or self.rows
@@ -138,10 +137,10 @@ class Board:
             left_s = (total - step) * (now_s - self._first[1]) / (step - self._first[0])
         stages = {row.stage for row in rows if row.state == "training"}
         stage = "" if not stages or "" in stages else FINISHING if stages == {FINISHING} else EVALUATING
-        return Progress(step, total, now_s - self._began_s, left_s, stage)
+        return RunProgress(step, total, now_s - self._began_s, left_s, stage)
 
 
-def _stage_of(row: Row, activity: Activities) -> str:
+def _stage_of(row: WorkerRow, activity: Activities) -> str:
     """What a worker that has begun to train does instead of steps; empty while it takes them."""
     if row.state != "training":
         return ""

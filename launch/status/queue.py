@@ -10,7 +10,7 @@ from degan.reports.study_table import printable
 from launch.status import remote, remote_table
 from launch.study import experiments, organiser
 from launch.study.kinds import TRAIN
-from launch.study.organiser import Overview, Progress
+from launch.study.organiser import ExperimentProgress, Overview
 
 # The states of a site that need more than one word.
 WORDS = {"waiting": "waiting for approval", "unseen": "not seen"}
@@ -50,7 +50,7 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
     return "\n\n".join(texts), joined | queue, is_over
 
 
-def as_plain(progress: Progress) -> dict[str, Any]:
+def as_plain(progress: ExperimentProgress) -> dict[str, Any]:
     one = progress.submission
     return {
         "number": one.number,
@@ -80,14 +80,14 @@ def as_text(overview: Overview) -> str:
     return "\n".join([*lines, *_reasons(overview.experiments)])
 
 
-def _settings(progress: Progress) -> str:
+def _settings(progress: ExperimentProgress) -> str:
     one = progress.submission
     kind = [one.kind] * (one.kind != TRAIN)
     code = [f"code {one.code_digest[:16]}"] * bool(one.code)
     return printable(", ".join([*kind, *one.point, *one.overrides, *code]))
 
 
-def _reasons(shown: Sequence[Progress]) -> Iterator[str]:
+def _reasons(shown: Sequence[ExperimentProgress]) -> Iterator[str]:
     """Each distinct reason once, with the experiments to which it applies. A site's reason is foreign text."""
     numbers: dict[str, list[int]] = {}
     for one in shown:

@@ -33,11 +33,11 @@ from degan.settings.peers_wording import in_degans_words
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.site_details import ByClass, History
-from degan.storage.runs.sites import Site, SiteReport, report_of
+from degan.storage.runs.sites import SiteRecord, SiteReport, report_of
 from degan.utils.command_names import as_called
 from launch.status import seating
 from launch.study import study_folder
-from peers.bus.redis.visitor import Sight, Visitor
+from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.errors import BusError, SetupError
 
 _Detail = TypeVar("_Detail", History, ByClass)
@@ -54,7 +54,7 @@ OF_SERVICE = {
 
 def settings_of(file: str) -> degan.settings.Experiment:
     """The experiment in a file; for a study, with its code and its identity. Raises UsageError."""
-    return study_folder.as_leader(file) or degan.settings.load(file)
+    return study_folder.organiser_settings(file) or degan.settings.load(file)
 
 
 def looks(
@@ -99,17 +99,17 @@ def ask_to_stop(file: str) -> list[int]:
     return sorted(asked)
 
 
-def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[Visitor]:
+def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[RunObserver]:
     """A visitor for each site, if a study's folder is beside the file. Raises UsageError if it is damaged."""
     if isinstance(settings.peers, int) or settings.security.folder is not None:
         return []
     try:
-        return [Visitor(settings.name, settings.peers, *login) for login in study_folder.logins(file, settings)]
+        return [RunObserver(settings.name, settings.peers, *login) for login in study_folder.logins(file, settings)]
     except SetupError as error:
         raise UsageError(str(error)) from None
 
 
-def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
+def _visitor_of(settings: degan.settings.Experiment, file: str) -> RunObserver:
     """A visitor with the credentials of the first worker whose secrets this machine has.
 
     Raises:
@@ -123,7 +123,7 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
     refused: UsageError | None = None
     for worker in range(settings.places):
         try:
-            return Visitor(settings.name, settings.peers, *access_of(settings, worker))
+            return RunObserver(settings.name, settings.peers, *access_of(settings, worker))
         except UsageError as error:
             refused = refused or error
         except SetupError as error:
@@ -132,7 +132,7 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> Visitor:
     raise refused
 
 
-def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[str, Any]:
+def seen(settings: degan.settings.Experiment, sights: Sequence[NodeStatus]) -> dict[str, Any]:
     """Build one snapshot, in the format of the module's docstring."""
     steps = settings.run.steps
     is_study = settings.security.study is not None
@@ -166,10 +166,10 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[Sight]) -> dict[s
     return {"run": settings.name, "steps": steps, "workers": workers}
 
 
-def sites_of(look: Mapping[str, Any]) -> list[Site]:
+def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
     """The sites in a study's snapshot."""
     return [
-        Site(
+        SiteRecord(
             one["worker"],
             one["site"],
             one["state"],
@@ -183,7 +183,7 @@ def sites_of(look: Mapping[str, Any]) -> list[Site]:
     ]
 
 
-def with_service_states(found: Sequence[Site], look: Mapping[str, Any]) -> list[Site]:
+def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
     """The sites, where one that has left no result has the state that its service gives for that."""
     answers = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
     return [
@@ -200,7 +200,9 @@ def is_dark(look: Mapping[str, Any]) -> bool:
     return all(one["state"] == "no answer" for one in look["workers"])
 
 
-def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Sight, origin: Provenance | None) -> Site:
+def _site(
+    settings: degan.settings.Experiment, worker: int, name: str, sight: NodeStatus, origin: Provenance | None
+) -> SiteRecord:
     steps = settings.run.steps
     report = _report(settings, sight)
     logged = _part(sight, "stats").get("step")
@@ -223,7 +225,7 @@ def _site(settings: degan.settings.Experiment, worker: int, name: str, sight: Si
         state = "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"
     history = _newer(report.history if report else None, _detail(sight.news.get("history"), History))
     by_class = _newer(report.by_class if report else None, _detail(sight.news.get("by_class"), ByClass))
-    return Site(worker, name, state, step, report, origin, history, by_class)
+    return SiteRecord(worker, name, state, step, report, origin, history, by_class)
 
 
 def _detail(plain: object, kind: type[_Detail]) -> _Detail | None:
@@ -239,12 +241,12 @@ def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
     return reported if live is None or reported is not None and reported.step >= live.step else live
 
 
-def _report(settings: degan.settings.Experiment, sight: Sight) -> SiteReport | None:
+def _report(settings: degan.settings.Experiment, sight: NodeStatus) -> SiteReport | None:
     report = report_of(sight.report)
     return msgspec.structs.replace(report, verdict=None) if report and not settings.run.share_verdict else report
 
 
-def _metrics(worker: int, sight: Sight, report: SiteReport | None) -> dict[str, Any]:
+def _metrics(worker: int, sight: NodeStatus, report: SiteReport | None) -> dict[str, Any]:
     """The last evaluation may come after the last renewal of the lease; then only the report has it."""
     lines = _part(sight, "metrics")
     if report is not None:
@@ -252,11 +254,11 @@ def _metrics(worker: int, sight: Sight, report: SiteReport | None) -> dict[str, 
     return {name: line | {"worker": worker} for name, line in lines.items() if isinstance(line, dict)}
 
 
-def _part(sight: Sight, name: str) -> dict[str, Any]:
+def _part(sight: NodeStatus, name: str) -> dict[str, Any]:
     part = sight.news.get(name)
     return part if isinstance(part, dict) else {}
 
 
-def _seen_s(worker: int, sight: Sight) -> float | None:
+def _seen_s(worker: int, sight: NodeStatus) -> float | None:
     heard = sight.lease.heard if sight.lease is not None else []
     return max(0.0, time.time() - heard[worker]) if worker < len(heard) else None

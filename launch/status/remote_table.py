@@ -10,17 +10,17 @@ from degan.reports.labels import Labels
 from degan.reports.text import count, duration, octets, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 from degan.storage.runs.sites import Study
 from launch.status import remote
-from launch.status.progress import Row
+from launch.status.progress import WorkerRow
 from launch.status.table import OFFENCES, STATE, WORKER, Column, aligned, known
 
 
 def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     """The table, a line for each unreachable node, and for a study the sites' results."""
     workers = {one["worker"]: one for one in look["workers"]}
-    records = Records({number: Worker(number) for number in workers})
+    records = Records({number: WorkerRecord(number) for number in workers})
     for number, one in workers.items():
         records.workers[number].add(one["stats"])
         for line in one["metrics"].values():
@@ -28,7 +28,7 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     states = {number: one["state"] for number, one in workers.items()}
     if settings.security.study is not None:
         states = {site.worker: site.state for site in remote.with_service_states(remote.sites_of(look), look)}
-    rows = [Row(records.workers[number], look["steps"], records, state) for number, state in states.items()]
+    rows = [WorkerRow(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)
     whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
@@ -43,12 +43,12 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
 
 
 def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
-    def memory(row: Row) -> str:
+    def memory(row: WorkerRow) -> str:
         used = workers[row.worker]["redis_bytes"]
         most = workers[row.worker]["redis_limit_bytes"]
         return f"{octets(used)}{f' of {octets(most)}' if most else ''}" if used else "-"
 
-    def rate(row: Row) -> str:
+    def rate(row: WorkerRow) -> str:
         took_s = row.record.newest("step_s")
         return known(1 / took_s if took_s else None, short)
 

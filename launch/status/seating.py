@@ -13,7 +13,7 @@ from typing import NamedTuple
 from degan.settings import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.provenance import Provenance
-from peers.bus.redis.visitor import Sight
+from peers.bus.redis.observer import NodeStatus
 
 
 class Seated(NamedTuple):
@@ -23,12 +23,12 @@ class Seated(NamedTuple):
         provenance: None where the seat has left nothing, or nothing that names its experiment.
     """
 
-    sight: Sight
+    sight: NodeStatus
     provenance: Provenance | None
 
 
-def by_seat(settings: Experiment, sights: Sequence[Sight]) -> list[Seated]:
-    """The records of each current seat, given one `Sight` for each slot."""
+def by_seat(settings: Experiment, sights: Sequence[NodeStatus]) -> list[Seated]:
+    """The records of each current seat, given one `NodeStatus` for each slot."""
     marks = provenance.read_marks(settings, {slot: sight.mark for slot, sight in enumerate(sights) if sight.mark})
     of_marks = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
     named = {"mark": of_marks, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}

@@ -22,10 +22,10 @@ from degan.reports.labels import Labels
 from degan.reports.text import count, duration, octets, short
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.facts import Measure
-from degan.utils.console import to_nowhere
+from degan.utils.console import redirect_to_devnull
 from launch.output import Output
 from launch.status.notebook import NotebookDisplay, is_kernel
-from launch.status.progress import Board, Progress, Row
+from launch.status.progress import ProgressBoard, RunProgress, WorkerRow
 
 REDRAW_S = 0.5
 # Without a terminal, the interval at which a stalled worker's line is repeated.
@@ -58,7 +58,7 @@ class Column:
     """
 
     title: str
-    show: Callable[[Row], str]
+    show: Callable[[WorkerRow], str]
     needs: str = ""
     unless: str = ""
     right: bool = True
@@ -76,23 +76,23 @@ def known(value: float | None, text: Callable[[float], str]) -> str:
     return UNKNOWN if value is None else text(value)
 
 
-def _step(row: Row) -> str:
+def _step(row: WorkerRow) -> str:
     # A worker that has taken the final model after an absence has no record of the last step.
     step = row.ended or row.total if row.state == "finished" else row.record.step or 0
     return f"{step}/{row.total}"
 
 
-def _staleness(row: Row) -> str:
+def _staleness(row: WorkerRow) -> str:
     mean, most = row.record.newest("staleness_mean"), row.record.newest("staleness_max")
     return UNKNOWN if mean is None else f"{mean:.1f} (max {known(most, count)})"
 
 
-def _leader(row: Row) -> str:
+def _leader(row: WorkerRow) -> str:
     number = row.record.newest("leader")
     return UNKNOWN if number is None else row.labels.short(f"{number:.0f}")
 
 
-def _answered(row: Row) -> str:
+def _answered(row: WorkerRow) -> str:
     """How many of the cohort answered in time, in the newest round: `3/4`; only the leader's row has these."""
     answered, cohort = row.record.newest("answered"), row.record.newest("cohort")
     if answered is None or row.record.newest("leader") != row.worker:
@@ -100,13 +100,13 @@ def _answered(row: Row) -> str:
     return count(answered) if cohort is None else f"{count(answered)}/{count(cohort)}"
 
 
-def _parent(row: Row) -> str:
+def _parent(row: WorkerRow) -> str:
     """The cell and the generation that the generator of a cell comes from: `w3, 12`."""
     parent = row.record.line.get("g_parent")
     return f"{row.labels.short(parent[0])}, {parent[1]}" if isinstance(parent, list) and len(parent) == 2 else UNKNOWN
 
 
-def _offences(row: Row) -> str:
+def _offences(row: WorkerRow) -> str:
     """The violations that the worker has counted by peer, and the peers it has banned: `w2: 3, w7: banned`."""
     offences = facts.offences(row.record)
     banned = facts.banned(row.record)
@@ -130,10 +130,10 @@ def _number(title: str, key: str, text: Callable[[float], str], spare: int = 0, 
     )
 
 
-def _measure(title: str, kind: metrics.Kind, of: Callable[[Measure], float | None], spare: int = 0) -> Column:
+def _measure(title: str, kind: metrics.MetricKind, of: Callable[[Measure], float | None], spare: int = 0) -> Column:
     """The column of a value of a worker's principal metric, where this is of the kind."""
 
-    def show(row: Row) -> str:
+    def show(row: WorkerRow) -> str:
         name = facts.principal(row.records)
         return known(of(facts.measure(row.records, name, row.worker)), short)
 
@@ -141,7 +141,7 @@ def _measure(title: str, kind: metrics.Kind, of: Callable[[Measure], float | Non
     return Column(title, show, needs=MEASURED + kind.key, spare=spare, width=5)
 
 
-def _beside(kind: metrics.Kind) -> Column:
+def _beside(kind: metrics.MetricKind) -> Column:
     """The column of the reference that each worker measures beside a principal metric."""
     return Column(
         metrics.kind_of(kind.beside).word,
@@ -152,7 +152,7 @@ def _beside(kind: metrics.Kind) -> Column:
     )
 
 
-def _floor(row: Row) -> str:
+def _floor(row: WorkerRow) -> str:
     return known(facts.floor(row.records, facts.principal(row.records) or ""), short)
 
 
@@ -166,7 +166,7 @@ ROUNDS = (
     _number("late", "late", count, spare=6),
 )
 # A placeholder for a custom metric; `shown` fills in its name.
-CUSTOM = metrics.Kind("custom metric", "custom metric")
+CUSTOM = metrics.MetricKind("custom metric", "custom metric")
 PRINCIPAL = (*metrics.PRINCIPAL, CUSTOM)
 BESIDE = tuple(_beside(kind) for kind in metrics.PRINCIPAL if kind.beside)
 MIXTURE = _number("mixture", "score", short, spare=1)
@@ -223,7 +223,7 @@ FINAL = (
 )
 
 
-def shown(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
+def shown(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
     """The columns whose keys the rows have."""
     keys = {key for row in rows for key in row.record.line}
     if name := rows and facts.principal(rows[0].records):
@@ -237,7 +237,7 @@ def shown(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
     return [column for column in columns if (not column.needs or column.needs in keys) and column.unless not in keys]
 
 
-def remark(row: Row) -> str:
+def remark(row: WorkerRow) -> str:
     """The context needed to read the principal metric: a warning about few test samples, or its floor."""
     name = facts.principal(row.records) or ""
     kind = metrics.kind_of(name)
@@ -248,7 +248,7 @@ def remark(row: Row) -> str:
     return ""
 
 
-def remarks(rows: Sequence[Row]) -> list[str]:
+def remarks(rows: Sequence[WorkerRow]) -> list[str]:
     """The notes on the run's metrics, shown below a table."""
     return [
         text
@@ -258,11 +258,11 @@ def remarks(rows: Sequence[Row]) -> list[str]:
     ]
 
 
-def symptoms_of(rows: Sequence[Row]) -> list[symptoms.Symptom]:
+def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
     return symptoms.of_run(rows[0].records, rows[0].settings) if rows else []
 
 
-def line(row: Row, columns: Sequence[Column] = LIVE) -> str:
+def line(row: WorkerRow, columns: Sequence[Column] = LIVE) -> str:
     """One worker as one plain line: `w0 training  step 10/60  steps/s 3.1 ...`; unknown values are left out."""
     cells = [(column.title, column.show(row)) for column in shown([row], columns) if column not in (WORKER, STATE)]
     values = [f"{title} {text}" for title, text in cells if text != UNKNOWN]
@@ -275,13 +275,13 @@ def line(row: Row, columns: Sequence[Column] = LIVE) -> str:
     return "  ".join(filter(None, [head, *values, remark(row)]))
 
 
-def _stage(row: Row) -> str:
+def _stage(row: WorkerRow) -> str:
     """What a worker does instead of training steps: `: reading the data`."""
     stage = row.stage if len(row.stage) <= STAGE_WIDTH else f"{row.stage[: STAGE_WIDTH - 3]}..."
     return f": {stage}" if stage else ""
 
 
-def widths(rows: Sequence[Row], columns: Sequence[Column]) -> dict[Column, int]:
+def widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column, int]:
     """The width that each column needs."""
     return {
         column: max(column.width, *(len(text) for text in (*column.heading, *map(column.show, rows))))
@@ -297,7 +297,7 @@ def fitting(sizes: Mapping[Column, int], width: int) -> list[Column]:
     return kept
 
 
-def _grid(rows: Sequence[Row], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
+def _grid(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
     """The lines of the titles, and a line for each row, of the columns that fit."""
     kept = fitting(sizes, width)
 
@@ -311,7 +311,7 @@ def _grid(rows: Sequence[Row], sizes: Mapping[Column, int], width: int) -> tuple
     return titles, [joined([column.show(row) for column in kept]) for row in rows]
 
 
-def aligned(rows: Sequence[Row], columns: Sequence[Column] = FINAL, width: int = WIDTH) -> str:
+def aligned(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL, width: int = WIDTH) -> str:
     """Rows under their titles, as plain text: as wide as the terminal, and without one at most `width` characters."""
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
@@ -321,7 +321,7 @@ def aligned(rows: Sequence[Row], columns: Sequence[Column] = FINAL, width: int =
     return "\n".join([*titles, *lines, *(textwrap.fill(text, width, break_on_hyphens=False) for text in below)])
 
 
-def _relabelled(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
+def _relabelled(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
     """The columns with a study's words for workers and steps."""
     labels = rows[0].labels if rows else Labels()
     titles = {"worker": labels.worker, "step": labels.step, "steps/s": f"{labels.step}s/s"}
@@ -330,7 +330,7 @@ def _relabelled(rows: Sequence[Row], columns: Sequence[Column]) -> list[Column]:
     return [replace(column, title=titles.get(column.title, column.title)) for column in kept]
 
 
-def cost(board: Board) -> str:
+def cost(board: ProgressBoard) -> str:
     """The bytes of all workers beside those of a full exchange; "" where the mode has none."""
     sent, full = (facts.total(board.records, key) for key in ("sent_bytes", "full_exchange_bytes"))
     if not sent or not full:
@@ -341,7 +341,7 @@ def cost(board: Board) -> str:
 class PlainDisplay:
     """One line for a worker when its state changes, and every `every_s` seconds until it has ended."""
 
-    def __init__(self, board: Board, log: Output, every_s: float) -> None:
+    def __init__(self, board: ProgressBoard, log: Output, every_s: float) -> None:
         self._board = board
         self._log = log
         self._every_s = every_s
@@ -367,7 +367,7 @@ class PlainDisplay:
         if due:
             self._print_symptoms()
 
-    def _is_due(self, row: Row, now: float) -> bool:
+    def _is_due(self, row: WorkerRow, now: float) -> bool:
         state, place, since = self._shown.get(row.worker, ("", (None, ""), 0.0))
         if row.state != state:
             return True
@@ -388,7 +388,7 @@ class LiveDisplay:
     A column keeps its place and never becomes narrower, so that the numbers do not shift.
     """
 
-    def __init__(self, board: Board) -> None:
+    def __init__(self, board: ProgressBoard) -> None:
 
         self._board = board
         self._drawn = 0.0
@@ -406,7 +406,7 @@ class LiveDisplay:
         try:
             self._live.stop()
         except OSError:
-            to_nowhere(sys.__stdout__ or sys.stdout)
+            redirect_to_devnull(sys.__stdout__ or sys.stdout)
 
     def update(self) -> None:
         """Read the new lines and draw, at most every `REDRAW_S` seconds."""
@@ -419,7 +419,7 @@ class LiveDisplay:
             self._live.update(self._table(), refresh=True)
         except OSError:
             # The terminal was closed; the workers still have to save.
-            to_nowhere(sys.__stdout__ or sys.stdout)
+            redirect_to_devnull(sys.__stdout__ or sys.stdout)
 
     def _table(self) -> RenderableType:
         rows = self._board.rows
@@ -464,7 +464,7 @@ class LiveDisplay:
         return grid
 
 
-def _progress_text(progress: Progress) -> str:
+def _progress_text(progress: RunProgress) -> str:
     if progress.stage:
         return f"{progress.stage}  step {progress.step:,} of {progress.total:,}  {duration(progress.elapsed_s)} so far"
     left = (
@@ -476,13 +476,13 @@ def _progress_text(progress: Progress) -> str:
     return f"{text}  {duration(progress.elapsed_s)} so far{left}"
 
 
-def _most_relevant(rows: Sequence[Row], most: int) -> list[Row]:
+def _most_relevant(rows: Sequence[WorkerRow], most: int) -> list[WorkerRow]:
     """At most `most` rows, in worker order, preferring workers in trouble and then the slowest."""
     ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
     return sorted(ranked[:most], key=lambda row: row.worker)
 
 
-def display(board: Board, log: Output, plain_every_s: float) -> LiveDisplay | NotebookDisplay | PlainDisplay:
+def display(board: ProgressBoard, log: Output, plain_every_s: float) -> LiveDisplay | NotebookDisplay | PlainDisplay:
     """The live table on a terminal and in a notebook, plain lines elsewhere."""
     if is_kernel():
         return NotebookDisplay(board, lambda: f"{_progress_text(board.progress())}\n{aligned(board.rows, LIVE, 100)}")

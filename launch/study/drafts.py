@@ -26,9 +26,9 @@ from launch.study import allowed, invitation, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.policy import sites_at_start
 from launch.study.queue_folder import QueueFolder
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 from launch.study.submission import QueueIndex, Submission, sha256
-from launch.sweep.grid import Cell
+from launch.sweep.grid import GridPoint
 
 # A run's name has at most 64 characters, with the experiment's number.
 MAX_NAME = 56
@@ -42,7 +42,7 @@ class Draft(NamedTuple):
     experiment: Experiment
     point: tuple[str, ...]
     overrides: tuple[str, ...]
-    code: Code | None
+    code: StudyCode | None
     weights: Path | None
 
 
@@ -55,9 +55,9 @@ def relay_of(experiment: Experiment) -> str:
 def drafts_of(
     file: str,
     study: Experiment,
-    code: Code | None,
+    code: StudyCode | None,
     overrides: Sequence[str],
-    points: Sequence[Cell],
+    points: Sequence[GridPoint],
     kind: str,
     log: Log,
 ) -> list[Draft]:
@@ -183,7 +183,7 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
     return submissions
 
 
-def code_digest(code: Code, experiment: Experiment) -> str:
+def code_digest(code: StudyCode, experiment: Experiment) -> str:
     """The digest that a site approves: of the code, and of all free text that the experiment passes to it."""
     text = sorted(allowed.text_for_code(experiment).items())
     return sha256(json.dumps([list(code.digests.items()), code.names, text]).encode())
@@ -204,7 +204,7 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     return [f"peers={json.dumps(peers)}", f"mode.name={json.dumps(mode)}"]
 
 
-def load(submission: Submission, code: Code | None, relay_url: str, overrides: Sequence[str] = ()) -> Experiment:
+def load(submission: Submission, code: StudyCode | None, relay_url: str, overrides: Sequence[str] = ()) -> Experiment:
     """The settings of a submitted experiment; its code is parsed, and not run. Raises UsageError, OSError."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         file = Path(temporary) / FILE

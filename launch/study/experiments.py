@@ -19,10 +19,10 @@ from launch.status import remote
 from launch.status.mirror import Mirror
 from launch.study import invitation, organiser, study_folder
 from launch.study.kinds import TRAIN
-from launch.study.organiser import Progress
+from launch.study.organiser import ExperimentProgress
 
 
-def trainings(file: str) -> list[Progress]:
+def trainings(file: str) -> list[ExperimentProgress]:
     """The submitted experiments that have a report; `degan stats` has its own page.
 
     Raises:
@@ -34,13 +34,13 @@ def trainings(file: str) -> list[Progress]:
     return [one for one in overview.experiments if one.submission.kind == TRAIN]
 
 
-def has_begun(progress: Progress) -> bool:
+def has_begun(progress: ExperimentProgress) -> bool:
     """Whether a site may have left a record. A site that is offline is listed as accepted, even during training."""
     has_run = any(site.state in ("running", "finished", "failed", "stopped") for site in progress.sites.values())
     return has_run or any(site.state == "accepted" and site.reason for site in progress.sites.values())
 
 
-def snapshot(file: str, progress: Progress, settings: Experiment) -> dict[str, Any]:
+def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
     """As of `launch.status.remote`, with the key `service` for each site: the `state` and `reason` that it gives."""
     (look,) = remote.looks(file, settings=settings)
     for one in look["workers"]:
@@ -57,9 +57,9 @@ def digests_of(file: str, number: int) -> dict[str, str]:
     return study_folder.digests(organiser.inputs_of(file, number))
 
 
-def submitted(progress: Progress, folder: Path) -> Submitted:
+def submitted(progress: ExperimentProgress, folder: Path) -> Submitted:
     """An experiment as its folder has it."""
-    results = Results.of(read_run(folder, has_pictures=False))
+    results = Results.of(read_run(folder, with_images=False))
     if results is None:
         raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
     return Submitted(progress.submission.number, progress.state, results)
@@ -89,7 +89,7 @@ def comparison(file: str, numbers: list[int]) -> StudyComparison:
     return StudyComparison(remote.settings_of(file).name, experiments)
 
 
-def selected(file: str, numbers: list[int]) -> list[Progress]:
+def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
     """These of `trainings`, or all. Raises UsageError: one does not exist or is not a training, or there is none."""
     for number in numbers:
         if (kind := organiser.submission(file, number).kind) != TRAIN:

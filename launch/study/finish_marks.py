@@ -19,7 +19,7 @@ import msgspec
 import redis
 
 from degan.settings.security import CA, CERTIFICATE, KEY
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from launch.study.relay_queue import INDEX, PREFIX, SAVED
 from launch.study.submission import sha256
 from peers.bus.redis.client import make_client
@@ -65,7 +65,7 @@ class MarkKeeper:
         values = self._client.mget(keys) if keys else []
         marks = {key: mark for key, mark in zip(keys, values, strict=True) if mark is not None}
         if marks != self._saved:
-            write_whole(self._file, msgspec.json.encode(marks), mode=PRIVATE)
+            write_atomically(self._file, msgspec.json.encode(marks), mode=PRIVATE)
             self._saved = marks
 
 
@@ -115,7 +115,7 @@ class QueueKeeper:
 
     def _write(self, saved: dict[str, str], key: str, value: bytes) -> None:
         self._folder.mkdir(exist_ok=True)
-        write_whole(self._path(key), value, mode=PRIVATE)
+        write_atomically(self._path(key), value, mode=PRIVATE)
         saved[key] = sha256(value)
 
     def _path(self, key: str) -> Path:

@@ -27,7 +27,7 @@ from degan.settings.security import CA, STORED_STUDY
 from degan.storage.runs import initial_weights, provenance
 from degan.storage.runs.environment import version_of
 from degan.utils import text_files as text
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 
 BEGIN, END = "-----BEGIN DEGAN INVITATION-----", "-----END DEGAN INVITATION-----"
 MOST_BYTES = 4 * 2**20
@@ -58,7 +58,7 @@ class Invitation(msgspec.Struct, frozen=True):
     files: dict[str, str]
     version: str | None = version_of("degan")
     identity: str = ""
-    code: Code | None = None
+    code: StudyCode | None = None
     weights_sha256: str = ""
     organiser_key: str = ""
 
@@ -99,7 +99,7 @@ def parsed(settings: str) -> Any:
     return parse(settings)
 
 
-def inputs_digest(code: Code | None, weights: str, batch_size: int | None) -> str:
+def inputs_digest(code: StudyCode | None, weights: str, batch_size: int | None) -> str:
     """A digest of the inputs that decide a study's result besides the settings that all sites compare."""
     return provenance.digest_of(
         [list(code.digests.values()) if code else [], code.names if code else "", weights, batch_size]

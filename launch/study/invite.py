@@ -15,13 +15,13 @@ from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
 from degan.storage.runs import initial_weights
 from degan.storage.runs.provenance import seats_of
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
 from launch.study import organiser, relay, study_code
 from launch.study.invitation import MOST_BYTES, Invitation, check_weights_complete, weights_sha256
 from launch.study.queue_folder import QueueFolder
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 from launch.study.study_folder import (
     DAYS,
     IDENTITY,
@@ -35,7 +35,7 @@ from launch.study.study_folder import (
     read_passwords,
     save,
     store_inputs,
-    tell_relay,
+    update_relay_users,
     using,
     warn_of_dealt_data,
 )
@@ -97,7 +97,7 @@ def _write_invitation(
     code: str | None,
     script_words: Sequence[str],
 ) -> None:
-    custom = Code.of(code, script_words) if code else inputs_of(folder, file).code
+    custom = StudyCode.of(code, script_words) if code else inputs_of(folder, file).code
     experiment = load(file, custom)
     check_model_given(experiment)
     if experiment.init_from:
@@ -138,7 +138,7 @@ def _write_invitation(
         raise UsageError(f"{option}: too large for an invitation; keep data and weights out of the Python files")
     path = Path(out or f"{site}.invite")
     try:
-        write_whole(path, invitation.text(), mode=PRIVATE, may_replace=False)
+        write_atomically(path, invitation.text(), mode=PRIVATE, may_replace=False)
     except OSError as error:
         raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
 
@@ -148,7 +148,7 @@ def _write_invitation(
     if has_new_key:
         _save_key(folder, run_key, log)
     try:
-        tell_relay(experiment, folder, passwords, users)
+        update_relay_users(experiment, folder, passwords, users)
     except UsageError as error:
         log.log(str(error))
     log.log(f"{path} lets {site} in until {authority.until:%Y-%m-%d}. It is a secret: send it over a secure channel.")
@@ -180,7 +180,7 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
     users = save(experiment, folder, passwords, log, is_withdrawal=True)
     if has_new_key:
         _save_key(folder, secrets.token_hex(32), log)
-    tell_relay(experiment, folder, passwords, users)
+    update_relay_users(experiment, folder, passwords, users)
     if has_new_key:
         log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
     else:
@@ -204,7 +204,7 @@ def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
 
 def _save_key(folder: Path, run_key: str, log: Log) -> None:
     with using(folder):
-        write_whole(folder / RUN_KEY, run_key, mode=PRIVATE)
+        write_atomically(folder / RUN_KEY, run_key, mode=PRIVATE)
     log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
 
 

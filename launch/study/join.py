@@ -21,7 +21,7 @@ from degan.storage.runs import events, next_command, protection
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.outgoing import disclosure
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
@@ -148,7 +148,7 @@ def run(
 def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
     """Raises UsageError: it cannot be written."""
     try:
-        write_whole(path, protection.page(experiment))
+        write_atomically(path, protection.page(experiment))
     except OSError as error:
         raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
     log.log(f"{path} has all this as a page for whoever approves the study.")
@@ -177,7 +177,7 @@ def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -
     )
 
 
-def _describe_script(code: study_code.Code, experiment: Experiment, own_words: Sequence[str], log: Log) -> None:
+def _describe_script(code: study_code.StudyCode, experiment: Experiment, own_words: Sequence[str], log: Log) -> None:
     command = study_code.command_of(code, [*experiment.script.arguments, *own_words])
     log.log(f"This site runs {command}, for {experiment.run.steps:,} passes. The list covers only what degan sends.")
     for line in script.cost_of_verdict(experiment):

@@ -16,17 +16,17 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.peers_wording import in_degans_words
 from degan.storage.runs.provenance import seats_of
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
 from launch.status import commands
 from launch.study import drafts, invitation, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.queue_folder import QueueFolder
 from launch.study.relay_queue import OUT, RelayQueue, SiteState, States
-from launch.study.study_code import Code
-from launch.study.study_folder import Inputs, using
+from launch.study.study_code import StudyCode
+from launch.study.study_folder import ExperimentInputs, using
 from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified
-from launch.sweep.grid import Cell, cells
+from launch.sweep.grid import GridPoint, cells
 
 MAX_GRID = 1000
 # How long `submit` waits for the relay to save the queue.
@@ -34,7 +34,7 @@ SAVE_TIMEOUT_S = 15.0
 POLL_S = 0.1
 
 
-class Progress(NamedTuple):
+class ExperimentProgress(NamedTuple):
     """The state of one experiment.
 
     Attributes:
@@ -60,7 +60,7 @@ class Overview(NamedTuple):
         why: why the relay does not answer, or "". The states are then the last known ones.
     """
 
-    experiments: list[Progress]
+    experiments: list[ExperimentProgress]
     online: frozenset[str]
     why: str = ""
 
@@ -131,11 +131,11 @@ def submit(
     """
     if not 1 <= days <= study_folder.DAYS:
         raise UsageError(f"--days {days}: expected 1 to {study_folder.DAYS}")
-    points = cells(grid) if grid else [Cell("", ())]
+    points = cells(grid) if grid else [GridPoint("", ())]
     if len(points) > MAX_GRID:
         raise UsageError(f"--grid: expected at most {MAX_GRID:,} experiments, found {len(points):,}; list fewer values")
     study = _Study(file)
-    custom = Code.of(code, script_words) if code else study.code
+    custom = StudyCode.of(code, script_words) if code else study.code
     planned = drafts.drafts_of(file, study.settings, custom, overrides, points, kind, log)
 
     with study.queue.locked(), study.connected() as relay:
@@ -198,16 +198,18 @@ def submission(file: str, number: int) -> Submission:
     return known[number - 1]
 
 
-def inputs_of(file: str, number: int) -> Inputs:
+def inputs_of(file: str, number: int) -> ExperimentInputs:
     """The code and the digest of the initial weights of an experiment. Raises UsageError."""
     return _inputs(file, submission(file, number))
 
 
-def _inputs(file: str, one: Submission) -> Inputs:
+def _inputs(file: str, one: Submission) -> ExperimentInputs:
     folder = study_folder.folder_of(file, None)
     with using(folder):
-        code = msgspec.json.decode(QueueFolder(folder).file(one.code).read_bytes(), type=Code) if one.code else None
-    return Inputs(code, one.weights)
+        code = (
+            msgspec.json.decode(QueueFolder(folder).file(one.code).read_bytes(), type=StudyCode) if one.code else None
+        )
+    return ExperimentInputs(code, one.weights)
 
 
 def settings_of(file: str, number: int) -> Experiment:
@@ -246,7 +248,7 @@ def overview(file: str) -> Overview:
         if states | newest != states:
             states |= newest
             with contextlib.suppress(OSError):
-                write_whole(study.queue.states_file, msgspec.json.encode(states))
+                write_atomically(study.queue.states_file, msgspec.json.encode(states))
     except UsageError as error:
         why = str(error)
 
@@ -257,7 +259,9 @@ def overview(file: str) -> Overview:
     return Overview(experiments, frozenset(online), why)
 
 
-def progress(one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float) -> Progress:
+def progress(
+    one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float
+) -> ExperimentProgress:
     """An experiment's state, from those of its sites."""
     sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
     for seat, site in sites.items():
@@ -268,16 +272,16 @@ def progress(one: Submission, states: States, online: Collection[str], is_stoppe
     out = [seat for seat in trainers if sites[seat].state in OUT]
 
     if "running" in found:
-        return Progress(one, "running", "", sites)
+        return ExperimentProgress(one, "running", "", sites)
     if "finished" in found:
         # An idle site is about to fetch or test the result.
         idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
         is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
-        return Progress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
+        return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
     if is_stopped:
-        return Progress(one, "stopped", "", sites)
+        return ExperimentProgress(one, "stopped", "", sites)
     if now >= one.expires or "expired" in found and len(out) == len(trainers):
-        return Progress(one, "expired", "submit it again", sites)
+        return ExperimentProgress(one, "expired", "submit it again", sites)
 
     needed = max(1, one.needed)
     if len(trainers) - len(out) < needed:
@@ -285,9 +289,11 @@ def progress(one: Submission, states: States, online: Collection[str], is_stoppe
         others = [seat for seat in one.seats if seat not in out]
         fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
         detail = f"needs {needed} of {len(trainers)} sites; {causes}{fix if len(others) > 1 else ''}"
-        return Progress(one, "failed" if "failed" in found else "blocked", detail, sites)
+        return ExperimentProgress(one, "failed" if "failed" in found else "blocked", detail, sites)
     ready = sum(sites[seat].state == "accepted" and seat in online for seat in trainers)
-    return Progress(one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites)
+    return ExperimentProgress(
+        one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites
+    )
 
 
 # --- the relay ------------------------------------------------------------------------------------------
@@ -361,7 +367,7 @@ class _Study:
     def _update_users(self, log: Log) -> None:
         passwords = study_folder.read_passwords(self.folder, self._file)
         users = study_folder.save(self.settings, self.folder, passwords, log)
-        study_folder.tell_relay(self.settings, self.folder, passwords, users)
+        study_folder.update_relay_users(self.settings, self.folder, passwords, users)
 
 
 def _await_saving(relay: RelayQueue, log: Log) -> None:

@@ -16,7 +16,7 @@ from degan.settings.schema.privacy import LEAST_SITES, Epsilon
 from degan.settings.validation import converted
 from degan.storage.runs import outgoing
 from degan.utils import text_files
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 
 MAX_BYTES = 2**18
 # What a kind of `outgoing.KINDS` may carry besides a classifier, and a site accepts separately.
@@ -176,6 +176,6 @@ def as_text(policy: Policy) -> str:
 def write(path: Path, policy: Policy) -> None:
     """Raises UsageError."""
     try:
-        write_whole(path, as_text(policy), mode=PRIVATE)
+        write_atomically(path, as_text(policy), mode=PRIVATE)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror or error}; make room, or make it writable") from None

@@ -20,7 +20,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from degan.errors import UsageError
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.locks import NoLocksError, acquire
 from launch.study.submission import QueueIndex, Submission, sha256, sign, unverified
 
@@ -54,7 +54,7 @@ class QueueFolder:
         """The organiser's key, which is created at its first use."""
         path = self._study / SIGNING_KEY
         if not path.exists() and self.signed_index() is None:
-            write_whole(path, Ed25519PrivateKey.generate().private_bytes_raw().hex(), mode=PRIVATE)
+            write_atomically(path, Ed25519PrivateKey.generate().private_bytes_raw().hex(), mode=PRIVATE)
         return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(path.read_text()))
 
     def public_key(self) -> str:
@@ -71,7 +71,7 @@ class QueueFolder:
     def commit(self, index: QueueIndex) -> None:
         """Store the index with the next serial number."""
         signed = sign(msgspec.structs.replace(index, serial=index.serial + 1), self.signing_key())
-        write_whole(self._home / "index", signed)
+        write_atomically(self._home / "index", signed)
 
     def signed(self, number: int) -> bytes:
         return (self._home / str(number)).read_bytes()
@@ -82,7 +82,7 @@ class QueueFolder:
 
     def add(self, submission: Submission) -> None:
         self._home.mkdir(exist_ok=True)
-        write_whole(self._home / str(submission.number), sign(submission, self.signing_key()))
+        write_atomically(self._home / str(submission.number), sign(submission, self.signing_key()))
 
     def file(self, digest: str) -> Path:
         return self._home / "files" / digest
@@ -91,5 +91,5 @@ class QueueFolder:
         """Store a file, and return its SHA-256."""
         path = self.file(sha256(content))
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, content)
+        write_atomically(path, content)
         return path.name

@@ -29,7 +29,7 @@ from launch.hosts import nodes
 from launch.interrupts import handling
 from launch.local import servers
 from launch.study import finish_marks
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 from launch.study.study_folder import (
     RELAY,
     folder_of,
@@ -125,7 +125,7 @@ def _prepare(file: str, folder: Path, code: str | None, script_words: Sequence[s
     custom = inputs_of(folder, file).code
     if code:
         earlier = custom.arguments if custom and code_option.is_script(code) else ()
-        custom = Code.of(code, script_words or earlier)
+        custom = StudyCode.of(code, script_words or earlier)
     experiment = load(file, custom)
     if not (folder / RELAY / nodes.CONF).is_file():
         make(experiment, folder, datetime.datetime.now(datetime.timezone.utc))

@@ -27,7 +27,7 @@ from launch.hosts import nodes
 from launch.study.submission import Submission, sha256
 from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.complaints import cause_of
+from peers.bus.redis.diagnosis import cause_of
 from peers.bus.redis.tls import Access
 
 PREFIX = "degan-queue:"

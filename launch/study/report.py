@@ -26,9 +26,9 @@ from launch.status import remote
 from launch.status.mirror import Mirror
 from launch.study import earlier, experiments, invitation, organiser, study_folder
 from launch.study.kinds import TRAIN
-from launch.study.organiser import Progress
+from launch.study.organiser import ExperimentProgress
 from launch.study.service.run_keys import KEPT_MODELS
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 
 
 def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
@@ -43,7 +43,7 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
             or the sites disagree on the final model.
     """
     study = study_folder.folder_of(file, None)
-    settings = study_folder.as_leader(file)
+    settings = study_folder.organiser_settings(file)
     if settings is None:
         raise UsageError(
             f"{file}: expected a run folder, or the file of a study with its folder {study.name} beside it"
@@ -117,7 +117,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
 
 
 def _write_submitted(
-    file: str, progress: Progress, folder: Path, log: Log, is_brief: bool = False, may_fetch: bool = True
+    file: str, progress: ExperimentProgress, folder: Path, log: Log, is_brief: bool = False, may_fetch: bool = True
 ) -> int:
     number = progress.submission.number
     settings = organiser.settings_of(file, number)
@@ -178,7 +178,7 @@ def update(
                 f"the model so far is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
             )
 
-    has_model = sites.is_mixed_by_leader(settings) or outgoing.is_sent(settings, "final")
+    has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.
     is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
@@ -232,10 +232,10 @@ def _why_no_model(settings: Experiment) -> str:
     return "in this mode the sites leave none at the relay"
 
 
-def _fetch_model(file: str, settings: Experiment, code: Code | None, folder: Path) -> None:
+def _fetch_model(file: str, settings: Experiment, code: StudyCode | None, folder: Path) -> None:
     """Fetch the model in a subprocess, which prints the cause if it fails."""
     with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
-        worker = study_folder.lend_seat(file, settings, Path(secrets))
+        worker = study_folder.write_reader_secrets(file, settings, Path(secrets))
         words = [str(folder), str(worker), "--set", f"security.folder={secrets}"]
         if code is not None:
             words += ["--code", code.unpack(folder, "code")]

@@ -19,8 +19,8 @@ from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from launch.study import organiser, study_folder
 from launch.study.relay_queue import SiteState
-from launch.study.study_code import Code
-from peers.bus.redis.visitor import Visitor
+from launch.study.study_code import StudyCode
+from peers.bus.redis.observer import RunObserver
 
 KIND = "stats"
 PAGE, FIGURES = "statistics.html", "statistics.json"
@@ -53,7 +53,7 @@ def run(
     if experiment is not None and code is not None:
         raise UsageError("--code: --experiment shows an earlier request; leave one of them out")
     if experiment is None:
-        custom = Code.of(code) if code else study_folder.inputs_of(study_folder.folder_of(file, None), file).code
+        custom = StudyCode.of(code) if code else study_folder.inputs_of(study_folder.folder_of(file, None), file).code
         statistics.check(study_folder.load(file, custom))
         (request,) = organiser.submit(file, log, code=code, kind=KIND)
     elif (request := organiser.submission(file, experiment)).kind != KIND:
@@ -115,7 +115,7 @@ def _answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str,
     """Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
     access, run_key = study_folder.logins(file, settings)[0]
-    with contextlib.closing(Visitor(settings.name, settings.peers, access, run_key)) as visitor:
+    with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as visitor:
         sights = visitor.look()
     if all(sight.why for sight in sights):
         raise UsageError(f"the relay does not answer: {sights[0].why}")

@@ -15,14 +15,14 @@ import msgspec
 
 from degan.errors import UsageError
 from degan.settings import code_option
-from degan.utils.atomic import whole_folder
+from degan.utils.atomic import atomic_folder
 from degan.utils.logs import Log
 
 # Longer files are truncated on the screen; the site reads its copy.
 MAX_LINES = 400
 
 
-class Code(msgspec.Struct, frozen=True, omit_defaults=True):
+class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
     """A file of `--code` or `--script`, and the files beside it that it imports.
 
     Attributes:
@@ -36,13 +36,13 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: tuple[str, ...] = ()
 
     @staticmethod
-    def of(given: str, arguments: Sequence[str] = ()) -> Code:
+    def of(given: str, arguments: Sequence[str] = ()) -> StudyCode:
         """Read the files of a `--code`. Raises UsageError."""
         file = code_option.parted(given)[0]
         if code_option.is_script(given) and not Path(file).is_file():
             raise UsageError(f"--script {file}: no such file")
         files = {name: Path(file).with_name(name).read_bytes() for name in code_option.files_of(file)}
-        return Code(files, given[len(file) :], tuple(arguments))
+        return StudyCode(files, given[len(file) :], tuple(arguments))
 
     @property
     def is_script(self) -> bool:
@@ -69,16 +69,16 @@ class Code(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         folder = parent / f"{prefix}-{hashlib.sha256(msgspec.json.encode(self.files)).hexdigest()[:8]}"
         if not folder.exists():
-            with whole_folder(folder) as temporary:
+            with atomic_folder(folder) as temporary:
                 for name, content in self.files.items():
                     (temporary / name).write_bytes(content)
         main = folder / next(iter(self.files))
-        if Code.of(str(main)).files != self.files:
+        if StudyCode.of(str(main)).files != self.files:
             raise UsageError(f"{folder} no longer holds the study's code; move it away, and run the command again")
         return f"{main}{self.names}"
 
 
-def verified(code: Code, given: str, prefix: str) -> str:
+def verified(code: StudyCode, given: str, prefix: str) -> str:
     """The `--code` for the worker, if the site has named a copy of the study's code.
 
     Args:
@@ -88,7 +88,7 @@ def verified(code: Code, given: str, prefix: str) -> str:
         UsageError: the site's files differ.
     """
     file = code_option.parted(given)[0]
-    found = Code.of(file)
+    found = StudyCode.of(file)
     if _contents(found) == _contents(code):
         return f"{file}{code.names}"
     if _contents(found, is_loose=True) == _contents(code, is_loose=True):
@@ -99,7 +99,7 @@ def verified(code: Code, given: str, prefix: str) -> str:
     )
 
 
-def _contents(code: Code, is_loose: bool = False) -> dict[str, bytes]:
+def _contents(code: StudyCode, is_loose: bool = False) -> dict[str, bytes]:
     """The files by name; the main file may have any name."""
     contents = dict(zip(["", *list(code.files)[1:]], code.files.values(), strict=True))
     if not is_loose:
@@ -107,7 +107,7 @@ def _contents(code: Code, is_loose: bool = False) -> dict[str, bytes]:
     return {name: content.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n") for name, content in contents.items()}
 
 
-def show(code: Code, log: Log) -> None:
+def show(code: StudyCode, log: Log) -> None:
     """Print the files. Control characters could hide lines on a terminal, so they are shown as escapes."""
     for name, digest in code.digests.items():
         lines = code.files[name].decode(errors="replace").replace("\r\n", "\n").rstrip("\n").split("\n")
@@ -116,7 +116,7 @@ def show(code: Code, log: Log) -> None:
         log.show("\n".join([f"--- {name} (sha256 {digest})", *shown, *rest]))
 
 
-def command_of(code: Code, arguments: Sequence[str]) -> str:
+def command_of(code: StudyCode, arguments: Sequence[str]) -> str:
     """A script with its arguments, for the site to read."""
     return _visible(shlex.join([next(iter(code.files)), *arguments]))
 

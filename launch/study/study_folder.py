@@ -38,18 +38,18 @@ from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import text_files
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from launch.hosts import nodes
 from launch.hosts.certificates import LOCAL, Authority, is_local, serves
-from launch.hosts.nodes import CA_KEY, Node, new_password
+from launch.hosts.nodes import CA_KEY, NodeAddress, new_password
 from launch.local import servers
 from launch.study import finish_marks, relay_queue
 from launch.study.invitation import MOST_BYTES, inputs_digest, stored_identity
 from launch.study.queue_folder import QueueFolder
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.complaints import cause_of
+from peers.bus.redis.diagnosis import cause_of
 from peers.bus.redis.tls import Access
 from peers.errors import SetupError
 
@@ -68,14 +68,14 @@ def folder_of(file: str, out: str | None) -> Path:
     return Path(out) if out else Path(file).with_suffix(".study")
 
 
-class Inputs(msgspec.Struct, frozen=True):
+class ExperimentInputs(msgspec.Struct, frozen=True):
     """An experiment's inputs besides its settings: its code, and the SHA-256 of its initial weights."""
 
-    code: Code | None = None
+    code: StudyCode | None = None
     weights: str = ""
 
 
-def inputs_of(folder: Path, file: str) -> Inputs:
+def inputs_of(folder: Path, file: str) -> ExperimentInputs:
     """The inputs that earlier commands stored for this file's `name`; for a new name, the most recent ones.
 
     Raises:
@@ -88,28 +88,28 @@ def inputs_of(folder: Path, file: str) -> Inputs:
     return _inputs_by_name(folder).get(name or "") or _newest_inputs(folder)
 
 
-def _newest_inputs(folder: Path) -> Inputs:
+def _newest_inputs(folder: Path) -> ExperimentInputs:
     with using(folder):
-        code = msgspec.json.decode((folder / CODE).read_bytes(), type=Code) if (folder / CODE).exists() else None
-        return Inputs(code, (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else "")
+        code = msgspec.json.decode((folder / CODE).read_bytes(), type=StudyCode) if (folder / CODE).exists() else None
+        return ExperimentInputs(code, (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else "")
 
 
-def _inputs_by_name(folder: Path) -> dict[str, Inputs]:
+def _inputs_by_name(folder: Path) -> dict[str, ExperimentInputs]:
     """The inputs of each name that the relay serves. An older folder has its one name only in the relay's ACL."""
     with using(folder):
         if (folder / INPUTS).exists():
-            return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, Inputs])
+            return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, ExperimentInputs])
         users = folder / RELAY / nodes.USERS
         names = re.findall(r"%R~degan:([^:\s]+):\*", users.read_text()) if users.exists() else []
     return dict.fromkeys(names, _newest_inputs(folder))
 
 
-def store_inputs(folder: Path, name: str, code: Code | None, weights: str | None, log: Log) -> None:
+def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str | None, log: Log) -> None:
     """Store an experiment's inputs for later commands; `weights=None` keeps the stored digest. Raises UsageError."""
     by_name = _inputs_by_name(folder)
     before = by_name.get(name)
     known = before or _newest_inputs(folder)
-    inputs = Inputs(code, known.weights if weights is None else weights)
+    inputs = ExperimentInputs(code, known.weights if weights is None else weights)
     # The first invitation may add the arguments of a script that the relay was started with.
     is_completed = before and before.code and code and before.code.files == code.files and code.is_script
     if before is not None and before.code not in (None, code) and (not is_completed or (folder / WEIGHTS).exists()):
@@ -118,20 +118,20 @@ def store_inputs(folder: Path, name: str, code: Code | None, weights: str | None
         log.log("the initial weights have changed: sites with different ones refuse each other, so invite all again")
 
     with using(folder):
-        write_whole(folder / INPUTS, msgspec.json.encode(by_name | {name: inputs}), mode=PRIVATE)
+        write_atomically(folder / INPUTS, msgspec.json.encode(by_name | {name: inputs}), mode=PRIVATE)
         if code is not None:
-            write_whole(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
+            write_atomically(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
         if weights is not None:
-            write_whole(folder / WEIGHTS, weights)
+            write_atomically(folder / WEIGHTS, weights)
 
 
-def digests(inputs: Inputs) -> dict[str, str]:
+def digests(inputs: ExperimentInputs) -> dict[str, str]:
     """The SHA-256 of each file of the code, and of the initial weights."""
     of_code = inputs.code.digests if inputs.code else {}
     return of_code | ({"the initial weights": inputs.weights} if inputs.weights else {})
 
 
-def as_leader(file: str) -> Experiment | None:
+def organiser_settings(file: str) -> Experiment | None:
     """The experiment as the sites have it; None if no study's folder is beside the file. Raises UsageError."""
     folder = folder_of(file, None) if Path(file).is_file() else None
     if folder is None or not (folder / PASSWORDS).is_file():
@@ -150,7 +150,7 @@ def identity_of(folder: Path) -> str:
         return stored_identity((folder / CA).read_text())
 
 
-def load(file: str, code: Code | None, overrides: Sequence[str] = ()) -> Experiment:
+def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Experiment:
     """The experiment of a study; its code is parsed, not run. Raises UsageError: it has no relay with TLS."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         overrides = [*([script.arguments_override(code.arguments)] if code and code.arguments else []), *overrides]
@@ -201,15 +201,15 @@ def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
         raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove that folder, and repeat") from None
 
 
-def _update_address(node: Node, folder: Path, log: Log) -> None:
+def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
     """Update the relay's certificate and port to its address in the experiment. Raises OSError, ValueError."""
     relay_folder = folder / RELAY
     certificate = (relay_folder / CERTIFICATE).read_bytes()
     has_moved = not serves(certificate, node.host)
     if has_moved or not serves(certificate, servers.HOST):
         certificate, key = authority_of(folder, DAYS).issue(RELAY, [node.host, *LOCAL])
-        write_whole(relay_folder / KEY, key, mode=PRIVATE)
-        write_whole(relay_folder / CERTIFICATE, certificate, mode=0o644)
+        write_atomically(relay_folder / KEY, key, mode=PRIVATE)
+        write_atomically(relay_folder / CERTIFICATE, certificate, mode=0o644)
 
     # Keep the user's other changes to the file.
     before = conf = (relay_folder / nodes.CONF).read_text()
@@ -218,7 +218,7 @@ def _update_address(node: Node, folder: Path, log: Log) -> None:
         if name == "tls-port" or name == "bind" and has_moved:
             conf = re.sub(rf"(?m)^{name} .*$", line, conf)
     if has_moved or conf != before:
-        write_whole(relay_folder / nodes.CONF, conf, mode=0o644)
+        write_atomically(relay_folder / nodes.CONF, conf, mode=0o644)
         log.log(
             f"the relay's address is {node.url} from now on: start it again (on another machine, with a new copy of "
             f"{relay_folder}), and send new invitations to all sites, which keep their checkpoints"
@@ -279,7 +279,7 @@ def _is_submitted(folder: Path, experiment: Experiment) -> bool:
         return any(one.name == experiment.name for one in QueueFolder(folder).submissions())
 
 
-def lend_seat(file: str, experiment: Experiment, target: Path) -> int:
+def write_reader_secrets(file: str, experiment: Experiment, target: Path) -> int:
     """Write a `security.folder` with which the organiser reads the relay as a worker; returns that worker's number.
 
     Raises:
@@ -346,12 +346,12 @@ def save(
     users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]
 
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
-    login = finish_marks.Login(Node(servers.HOST, places[0].port, places[0].database).url, passwords[MARKS])
+    login = finish_marks.Login(NodeAddress(servers.HOST, places[0].port, places[0].database).url, passwords[MARKS])
     with using(folder):
         _update_address(places[0], folder, log)
-        write_whole(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
-        write_whole(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
-        write_whole(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
+        write_atomically(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
+        write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
+        write_atomically(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
 
 
@@ -370,9 +370,11 @@ def _digest(password: str) -> str:
     return f"#{hashlib.sha256(password.encode()).hexdigest()}"
 
 
-def tell_relay(experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]) -> None:
+def update_relay_users(
+    experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]
+) -> None:
     """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
-    address = Node(*nodes.nodes_of(experiment)[0].place)
+    address = NodeAddress(*nodes.nodes_of(experiment)[0].place)
     access = _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY])
     with using(folder):
         client: Any = make_client(address.url, access)

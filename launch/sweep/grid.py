@@ -18,14 +18,14 @@ _LONGEST = 100
 _OPENING, _CLOSING = "[{", "]}"
 
 
-class Cell(NamedTuple):
+class GridPoint(NamedTuple):
     """One run of a grid: the name of its folder, and its settings as given to `--set`."""
 
     name: str
     settings: tuple[str, ...]
 
 
-def cells(grid: Sequence[str]) -> list[Cell]:
+def cells(grid: Sequence[str]) -> list[GridPoint]:
     """The runs of a grid, the last key changing fastest.
 
     Args:
@@ -44,14 +44,14 @@ def cells(grid: Sequence[str]) -> list[Cell]:
     # A short name is enough where it is unique: `parts` for `mode.parts`.
     last = Counter(key.rpartition(".")[2] for key in keys)
     short = [name if last[name := key.rpartition(".")[2]] == 1 else key for key in keys]
-    runs: list[Cell] = []
+    runs: list[GridPoint] = []
     taken: Counter[str] = Counter()
     for chosen in itertools.product(*(values for _, values in axes)):
         name = _STRANGE.sub("-", ",".join(f"{key}={value}" for key, value in zip(short, chosen, strict=True)))
         name = name[:_LONGEST].strip("-,")
         taken[name] += 1
         name += f"+{taken[name]}" if taken[name] > 1 else ""
-        runs.append(Cell(name, tuple(f"{key}={value}" for key, value in zip(keys, chosen, strict=True))))
+        runs.append(GridPoint(name, tuple(f"{key}={value}" for key, value in zip(keys, chosen, strict=True))))
     return runs
 
 

@@ -35,7 +35,7 @@ from degan.settings.schema.data import OF_SITES
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import LOG, Log
 from degan.utils.paths import run_folder
 from launch import processes
@@ -46,14 +46,14 @@ from launch.local import pages
 from launch.local.dry_run import check_data
 from launch.local.plan import Commands, check_agreement
 from launch.sweep import grid
-from launch.sweep.grid import Cell
+from launch.sweep.grid import GridPoint
 
 JOURNAL, PAGE = "sweep.jsonl", "compare.html"
 # The time a signalled run gets to save, copy its folders from the hosts and write its report, before it is killed.
 GRACE_S = 3600.0
 
 
-class Way(NamedTuple):
+class RunLauncher(NamedTuple):
     """The `degan` command that starts the runs of a sweep.
 
     Attributes:
@@ -68,9 +68,9 @@ class Way(NamedTuple):
     options: tuple[str, ...] = ()
 
 
-LOCAL = Way("local", ("--resume", "latest"), SETTINGS)
-HOSTS = Way("hosts", ("--resume",), places.FILE)
-SLURM = Way("slurm", ("--resume",), slurm.SCRIPT, ("--submit", "--wait"))
+LOCAL = RunLauncher("local", ("--resume", "latest"), SETTINGS)
+HOSTS = RunLauncher("hosts", ("--resume",), places.FILE)
+SLURM = RunLauncher("slurm", ("--resume",), slurm.SCRIPT, ("--submit", "--wait"))
 
 
 @dataclass(frozen=True)
@@ -85,14 +85,14 @@ class Sweep:
 
     out: Path
     base: degan.settings.Experiment
-    cells: list[Cell]
+    cells: list[GridPoint]
     at_once: int
     resume: bool = False
     code: str | None = None
-    way: Way = LOCAL
+    way: RunLauncher = LOCAL
     commands: Commands = field(default_factory=Commands)
 
-    def folder(self, cell: Cell) -> Path:
+    def folder(self, cell: GridPoint) -> Path:
         return self.out / cell.name
 
     @property
@@ -120,7 +120,7 @@ def make(
     at_once: int = 1,
     resume: bool = False,
     code: str | None = None,
-    way: Way = LOCAL,
+    way: RunLauncher = LOCAL,
     commands: Commands | None = None,
 ) -> Sweep:
     """Check a sweep with all of its runs; nothing is written.
@@ -164,7 +164,7 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
         raise UsageError(f"{folder} exists and holds no sweep; choose another --out")
 
 
-def way_of(where: str, hosts: str | None, options: str) -> Way:
+def way_of(where: str, hosts: str | None, options: str) -> RunLauncher:
     """The launcher for `--on`, with its hosts and options. Raises UsageError."""
     way = {way.command: way for way in (LOCAL, HOSTS, SLURM)}[where]
     if (hosts is not None) != (way is HOSTS):
@@ -179,7 +179,7 @@ def way_of(where: str, hosts: str | None, options: str) -> Way:
 class _RunningProcess:
     """A running run: its process and its output file."""
 
-    cell: Cell
+    cell: GridPoint
     process: processes.Child
     output: Path
     began_s: float
@@ -201,7 +201,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     try:
         sweep.out.mkdir(parents=True, exist_ok=True)
         # Atomic, so that a sweep that is killed now can be resumed.
-        write_whole(sweep.out / SETTINGS, degan.settings.dump(sweep.base))
+        write_atomically(sweep.out / SETTINGS, degan.settings.dump(sweep.base))
     except OSError as error:
         raise UsageError(f"cannot write to {sweep.out}: {error.strerror or error}") from None
     log.log_to(sweep.out / LOG)
@@ -234,7 +234,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     return _conclude(sweep, log)
 
 
-def _start(sweep: Sweep, cell: Cell) -> _RunningProcess:
+def _start(sweep: Sweep, cell: GridPoint) -> _RunningProcess:
     folder = sweep.folder(cell)
     overrides = [part for setting in cell.settings for part in ("--set", setting)]
     way = sweep.way
@@ -287,7 +287,7 @@ def _log_cross_validations(folders: Sequence[Path], log: Log) -> None:
             log.log(f"cross-validation of {'; '.join(names)}:\n{cross_validation.table(result).markdown().rstrip()}")
 
 
-def table(sweep: Sweep, done: Sequence[Cell]) -> str:
+def table(sweep: Sweep, done: Sequence[GridPoint]) -> str:
     """The newest and the best value of each run's worst worker, the bytes of all workers, and the time."""
     rows = [["run", "", "last", "best", "sent", "time"], *(_row(sweep.folder(cell)) for cell in done)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -300,7 +300,7 @@ def table(sweep: Sweep, done: Sequence[Cell]) -> str:
 
 def _row(folder: Path) -> list[str]:
     try:
-        run = read_run(folder, has_pictures=False)
+        run = read_run(folder, with_images=False)
     except UsageError:
         # The user may have removed the folder of a finished run.
         return [folder.name, "", "-", "-", "-", "-"]

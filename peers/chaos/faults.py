@@ -98,7 +98,7 @@ class Fault:
         return int(self.arguments[0])
 
 
-class Plan:
+class FaultPlan:
     """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step.
 
     Args:
@@ -159,13 +159,13 @@ class Faults:
             found.append(fault)
         return cls(tuple(found))
 
-    def for_worker(self, number: int, hooks: Sequence[str] = (BEGIN, *HOOKS)) -> Plan:
+    def for_worker(self, number: int, hooks: Sequence[str] = (BEGIN, *HOOKS)) -> FaultPlan:
         """The faults that a worker injects into itself at these hooks."""
-        return Plan(f for f in self.faults if not f.is_redis and f.number == number and f.hook in hooks)
+        return FaultPlan(f for f in self.faults if not f.is_redis and f.number == number and f.hook in hooks)
 
-    def for_redis(self, number: int) -> Plan:
+    def for_redis(self, number: int) -> FaultPlan:
         """The faults of the Redis of a worker's node, by that worker's step."""
-        return Plan(f for f in self.faults if f.is_redis and f.number == number)
+        return FaultPlan(f for f in self.faults if f.is_redis and f.number == number)
 
     def __str__(self) -> str:
         return ", ".join(map(str, self.faults))

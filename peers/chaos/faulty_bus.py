@@ -14,15 +14,15 @@ from typing import Any
 
 import msgpack
 
-from peers.bus.door import Bus
-from peers.chaos.faults import Fault, Plan
+from peers.bus.interface import Bus
+from peers.chaos.faults import Fault, FaultPlan
 from peers.types import Buffer
 
 Entries = Iterable[tuple[bytes, Buffer]]
 
 
 class FaultyBus:
-    """A bus with the hooks `before_publish`, `between_chunks` and `after_publish`; see `peers.bus.door.Bus`.
+    """A bus with the hooks `before_publish`, `between_chunks` and `after_publish`; see `peers.bus.interface.Bus`.
 
     A message's round number is its step. `between_chunks` fires after the first entry of a message is written, and
     never for a message with a single entry.
@@ -33,7 +33,7 @@ class FaultyBus:
         act: called with each fault that is due.
     """
 
-    def __init__(self, bus: Bus, plan: Plan, act: Callable[[Fault], None]):
+    def __init__(self, bus: Bus, plan: FaultPlan, act: Callable[[Fault], None]):
         self._bus = bus
         self._plan = plan
         self._act = act

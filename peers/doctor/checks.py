@@ -13,7 +13,7 @@ import time
 from functools import partial
 
 from peers.bus.redis.client import REPLY_BYTES
-from peers.bus.redis.complaints import known_cause, printable
+from peers.bus.redis.diagnosis import known_cause, printable
 from peers.bus.redis.misplaced import client_name
 from peers.codecs.base import CHUNK_BYTES
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import redis
 
 from peers.bus.redis.client import connect, disconnect
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.doctor.checks import (
@@ -33,7 +33,7 @@ from peers.doctor.checks import (
 )
 from peers.doctor.findings import FAIL, OK, WARN, Finding
 from peers.doctor.goodput import goodput
-from peers.doctor.node import InspectedNode, Visit
+from peers.doctor.node import InspectedNode, NodeRequirements
 from peers.doctor.traces import left_over, run
 from peers.errors import NotReportedError, SetupError, UnreachableError
 from peers.wording import fix_for
@@ -63,7 +63,7 @@ OF_OUR_NODE: tuple[Check, ...] = (mode, packets, version, clients, writing, maxm
 OF_A_PEER: tuple[Check, ...] = (mode, packets, clients, reading)
 
 
-def admit(client: redis.Redis, visit: Visit) -> None:
+def admit(client: redis.Redis, visit: NodeRequirements) -> None:
     """Check that a node can serve the run, before a worker starts. A check that cannot be run does not fail.
 
     Args:
@@ -83,7 +83,7 @@ def admit(client: redis.Redis, visit: Visit) -> None:
                 raise UnreachableError(str(RedisUrl.of(visit.url)), finding.seen, fix, code=finding.check)
 
 
-def look(visit: Visit) -> list[Finding]:
+def look(visit: NodeRequirements) -> list[Finding]:
     """Run all checks of a node, in report order. Server errors become findings."""
     url = RedisUrl.of(visit.url)
     try:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.codecs.base import CHUNK_BYTES
 from peers.codecs.packed import pack, unpack
 from peers.codecs.quantised import Int8

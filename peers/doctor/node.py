@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import redis
 
 from peers.bus.redis.client import open_link
-from peers.bus.redis.complaints import READING_CONNECTIONS, WRITING_CONNECTIONS, printable, quote
+from peers.bus.redis.diagnosis import READING_CONNECTIONS, WRITING_CONNECTIONS, printable, quote
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.resp import ReplyError, command
 from peers.bus.redis.tls import Access
@@ -24,7 +24,7 @@ Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True)
-class Visit:
+class NodeRequirements:
     """The input of the checks: a node, and what the run requires of it.
 
     Attributes:
@@ -89,7 +89,7 @@ class InspectedNode:
             before.
     """
 
-    def __init__(self, client: redis.Redis, visit: Visit):
+    def __init__(self, client: redis.Redis, visit: NodeRequirements):
         self._client = client
         self.visit = visit
         self.gone = ""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.misplaced import MORE_WORKERS
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 from peers.doctor.node import InspectedNode, text

@@ -24,7 +24,7 @@ from typing import Any
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import MessageError
 from peers.exchange import in_flight
 from peers.exchange.auto import AutoParts, queued_s
@@ -37,16 +37,16 @@ from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session
-from peers.session.states import Shelf, Vectors, await_state, layout_of
-from peers.types import Cursor, Received
+from peers.session.states import JoinStates, Vectors, await_state, layout_of
+from peers.types import Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
-from peers.vectors.screen import Screen
 from peers.vectors.turns import TURNS
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.header import MAX_ROUND
 
 Load = Callable[[Vectors, dict[str, Any]], None]
@@ -85,13 +85,13 @@ class Exchange:
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
         self._inbox = Inbox(bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_refused)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
-        self._shelf = Shelf(bus, self._session.submit, options.lease_s)
+        self._shelf = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         # How far each peer's messages have been applied.
         self._taken: dict[int, Cursor] = {}
         # The round of the last `complete`; and, from a loaded checkpoint, the peers' and the rule's in-flight parts.
         self._completed: int | None = None
-        self._restored: list[Received] = []
+        self._restored: list[PeerMessage] = []
         self._own_in_flight: tuple[Vectors, dict[str, Any]] | None = None
         # The round that is being published directly from the caller's array; 0 for none.
         self._lent = 0
@@ -429,7 +429,7 @@ def make_rule(
 ) -> ExchangeRule:
     """Build one worker's exchange rule. See `Exchange` for the arguments."""
     is_alike = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
-    screen = Screen(worker, options.norm_gate, options.offences, is_alike, log)
+    screen = UpdateFilter(worker, options.norm_gate, options.offences, is_alike, log)
     if options.exchange == "parameters":
         return ParameterRule(
             worker,

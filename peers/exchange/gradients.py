@@ -31,12 +31,12 @@ from peers.exchange.layout import ExchangeLayout
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.exchange.window import GradientWindow
-from peers.types import Buffer, Received, Slice
+from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.pool import POOL
 from peers.vectors.reduce import Reduce, add_to, norm, plain_sum
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_vector, read_back
 from peers.wire.header import MAX_ROUND
 
@@ -68,9 +68,9 @@ class GradientRule:
         is_published: bool = False,
         buffers: BufferPool | None = None,
         reduce: Reduce | None = None,
-        screen: Screen | None = None,
+        screen: UpdateFilter | None = None,
     ):
-        self.screen = screen or Screen(worker, is_alike=is_published)
+        self.screen = screen or UpdateFilter(worker, is_alike=is_published)
         self.counts: Counter[str] = self.screen.counts
         self._reduce = reduce
         self._measures_own = self.screen.is_gating and not is_published
@@ -134,7 +134,7 @@ class GradientRule:
         self._keep(leaving, leaving.values[:0], norm(leaving.values))
 
     def _keep(self, leaving: OutgoingPart, read: np.ndarray, its_norm: float) -> None:
-        own = Received("part", self._worker, "", leaving.round, leaving.part, read, norm=its_norm)
+        own = PeerMessage("part", self._worker, "", leaving.round, leaving.part, read, norm=its_norm)
         self._outgoing.add(own)
 
     def through(self, round: int, is_synchronous: bool) -> int:
@@ -148,14 +148,14 @@ class GradientRule:
             return self._outgoing.newest >= min(through, self._newest)
         return not self._measures_own or self._lag is None or self._outgoing.newest >= self._newest - self._lag
 
-    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
+    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         if self._is_published:
             self._collect_alike(through, values, items)
         else:
             self._collect_at_once(values, items, sharers)
         return values
 
-    def _collect_at_once(self, values: np.ndarray | Remote, items: list[Received], sharers: int) -> None:
+    def _collect_at_once(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
         self._note_own()
         everyone = {item.sender for item in items}
         items = self._usable(items)
@@ -184,7 +184,7 @@ class GradientRule:
         for own in self._outgoing.take(self._newest - (self._lag or 0)).values():
             self.screen.note_own(own.slice, own.norm)
 
-    def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[Received]) -> None:
+    def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
         """Apply the parts of all workers, including this one, in round and worker order."""
         mine = self._outgoing.take(through)
         if isinstance(values, np.ndarray):
@@ -199,7 +199,7 @@ class GradientRule:
                 self._sums[part.start : part.stop] = 0
         self._applied = max(self._applied, through)
 
-    def _add_rounds(self, values: np.ndarray, mine: dict[int, Received], items: list[Received]) -> None:
+    def _add_rounds(self, values: np.ndarray, mine: dict[int, PeerMessage], items: list[PeerMessage]) -> None:
         rounds = sorted(mine.keys() | {item.round for item in items})
         self._has_applied = bool(rounds)
         for round in rounds:
@@ -215,7 +215,7 @@ class GradientRule:
             share = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)
             POOL.map_slices(partial(_add_within, values=values, items=terms, share=share), values.size)
 
-    def _usable(self, items: list[Received]) -> list[Received]:
+    def _usable(self, items: list[PeerMessage]) -> list[PeerMessage]:
         """Return the items that the update filter accepts, in the same order."""
         accepted: dict[tuple[int, Slice], set[int]] = {}
         for key in dict.fromkeys((item.round, item.slice) for item in items):
@@ -273,7 +273,7 @@ class GradientRule:
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
 
-def _add_within(here: slice, values: np.ndarray, items: list[Received], share: np.float32 | None = None) -> None:
+def _add_within(here: slice, values: np.ndarray, items: list[PeerMessage], share: np.float32 | None = None) -> None:
     """Add the items' overlap with the slice `here` to `values`, in order, each multiplied by `share`."""
     for item in items:
         start, stop = max(here.start, item.slice.start), min(here.stop, item.slice.stop)
@@ -282,7 +282,7 @@ def _add_within(here: slice, values: np.ndarray, items: list[Received], share: n
             values[start:stop] += term if share is None else term * share
 
 
-def _sum_remote(own: Remote, items: list[Received], worker: int, divisor: int) -> None:
+def _sum_remote(own: Remote, items: list[PeerMessage], worker: int, divisor: int) -> None:
     """Set own = (own + others) / divisor. The vectors of lower-numbered workers are summed first."""
     if before := [item for item in items if item.sender < worker]:
         own.add(before[0].slice, plain_sum([item.values for item in before]))
@@ -293,7 +293,7 @@ def _sum_remote(own: Remote, items: list[Received], worker: int, divisor: int) -
         own.divide(divisor)
 
 
-def sum_in_order(worker: int, own: np.ndarray, items: list[Received], divisor: int) -> None:
+def sum_in_order(worker: int, own: np.ndarray, items: list[PeerMessage], divisor: int) -> None:
     """Set own = (own + others) / divisor, summing in worker order.
 
     Works in cache-sized blocks, so that memory is read and written only once.

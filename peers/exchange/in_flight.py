@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from peers.types import Received, Slice
+from peers.types import PeerMessage, Slice
 
 
-def to_state(name: str, parts: Iterable[Received]) -> tuple[dict[str, np.ndarray], list[dict[str, Any]]]:
+def to_state(name: str, parts: Iterable[PeerMessage]) -> tuple[dict[str, np.ndarray], list[dict[str, Any]]]:
     """Return copies of the parts' arrays, keyed with the prefix `name`, and their other fields as plain values."""
     arrays = {}
     fields = []
@@ -35,10 +35,10 @@ def to_state(name: str, parts: Iterable[Received]) -> tuple[dict[str, np.ndarray
     return arrays, fields
 
 
-def from_state(name: str, arrays: Mapping[str, np.ndarray], fields: list[dict[str, Any]]) -> list[Received]:
+def from_state(name: str, arrays: Mapping[str, np.ndarray], fields: list[dict[str, Any]]) -> list[PeerMessage]:
     """The inverse of `to_state`."""
     return [
-        Received(
+        PeerMessage(
             kind="part",
             sender=one["sender"],
             incarnation=one["incarnation"],

@@ -12,7 +12,7 @@ from peers.exchange.auto import AutoParts
 from peers.exchange.bound import Bound
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
-from peers.types import Received
+from peers.types import PeerMessage
 
 
 class Inbox(Mailbox):
@@ -53,7 +53,7 @@ class Inbox(Mailbox):
             requests, self._requests = self._requests, {}
             return requests
 
-    def accept(self, received: Received) -> None:
+    def accept(self, received: PeerMessage) -> None:
         peer = received.sender
         match received.kind:
             case "part":
@@ -76,11 +76,11 @@ class Inbox(Mailbox):
             del self._unread[peer]
             self._bound.is_replaying = bool(self._unread)
 
-    def _is_admitted(self, received: Received) -> bool:
+    def _is_admitted(self, received: PeerMessage) -> bool:
         peer = self.roster.peers[received.sender]
         return peer.takes_part and peer.incarnation == received.incarnation
 
-    def _take_part(self, received: Received) -> None:
+    def _take_part(self, received: PeerMessage) -> None:
         peer = self.roster.peers[received.sender]
         # The start of a stream, including the hello, may have been trimmed before this worker followed it.
         is_first = not peer.incarnation and not peer.clock

@@ -18,7 +18,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from peers.codecs.base import Codec
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.exchange.options import Options
 from peers.session.mailbox import SESSION_MAPS
 from peers.types import Slice

@@ -45,16 +45,16 @@ import numpy as np
 
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.exchange import remote
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
-from peers.types import Buffer, Received, Slice
+from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, minus, norm
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_vector, read_back
 
 # A sum of weights with a smaller norm cannot overflow.
@@ -86,10 +86,10 @@ class ParameterRule:
         buffers: BufferPool | None = None,
         reduce: Reduce = mean,
         measures_norms: bool = False,
-        screen: Screen | None = None,
+        screen: UpdateFilter | None = None,
     ):
         self._buffers = buffers or BufferPool()
-        self.screen = screen or Screen(worker)
+        self.screen = screen or UpdateFilter(worker)
         self.counts: Counter[str] = self.screen.counts
         self._reduce = reduce
         self._measures_norms = measures_norms
@@ -166,7 +166,7 @@ class ParameterRule:
         elif not codec.is_exact:
             entries = made = list(entries)
             read = read_back(made, codec, leaving.part.size)
-        own = Received("part", self._worker, "", leaving.round, leaving.part, read, extras=leaving.extras)
+        own = PeerMessage("part", self._worker, "", leaving.round, leaving.part, read, extras=leaving.extras)
         own.is_whole = leaving.is_whole
         own.norm = norm(read)
         self._outgoing.add(own)
@@ -181,7 +181,7 @@ class ParameterRule:
     def is_ready(self, through: int) -> bool:
         return self._outgoing.newest >= min(through, self._newest)
 
-    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
+    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         if self._lag is None and not self._is_flushing:
             self._apply_singly(values, items, sharers)
             return values
@@ -191,7 +191,9 @@ class ParameterRule:
         self._applied = max(self._applied, through)
         return values
 
-    def _apply(self, round: int, values: np.ndarray | Remote, mine: Received | None, items: list[Received]) -> None:
+    def _apply(
+        self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
+    ) -> None:
         self._away.pop(round, None)
         found = {item.sender: item for item in items}
         if mine is not None:
@@ -248,7 +250,7 @@ class ParameterRule:
             own = np.float32(0)
         self._correct(round, part, values, average - own, average)
 
-    def _usable(self, part: Slice, found: dict[int, Received]) -> tuple[list[Received], float]:
+    def _usable(self, part: Slice, found: dict[int, PeerMessage]) -> tuple[list[PeerMessage], float]:
         """Return a round's contributions that the update filter accepts, in worker order, and their largest norm."""
         terms = list(found.values())
         for one in terms:
@@ -301,7 +303,7 @@ class ParameterRule:
             if move is not None:
                 self._shifts[later][1][its] += move[mine]
 
-    def _apply_singly(self, values: np.ndarray | Remote, items: list[Received], sharers: int) -> None:
+    def _apply_singly(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
         for item in items:
             mine = self._outgoing.get(item.round)
             if mine is None or mine.slice != item.slice:

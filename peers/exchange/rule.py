@@ -19,9 +19,9 @@ import numpy as np
 
 from peers.exchange import in_flight
 from peers.exchange.remote import Remote, Vector
-from peers.types import Buffer, Received, Slice
+from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.partition import Schedule
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 
 State = dict[str, np.ndarray]
 
@@ -67,7 +67,7 @@ class PublishedRounds:
 
     def __init__(self, backlog: int | None = None):
         self._lock = threading.Lock()
-        self._published: dict[int, Received] = {}
+        self._published: dict[int, PeerMessage] = {}
         self._backlog = backlog
         self.newest = 0
 
@@ -77,18 +77,18 @@ class PublishedRounds:
             self._published.clear()
             self.newest = round
 
-    def add(self, published: Received) -> None:
+    def add(self, published: PeerMessage) -> None:
         with self._lock:
             self._published[published.round] = published
             self.newest = published.round
             if self._backlog is not None:
                 self._published.pop(published.round - self._backlog, None)
 
-    def get(self, round: int) -> Received | None:
+    def get(self, round: int) -> PeerMessage | None:
         with self._lock:
             return self._published.get(round)
 
-    def take(self, through: int) -> dict[int, Received]:
+    def take(self, through: int) -> dict[int, PeerMessage]:
         """Remove and return the rounds up to `through`."""
         with self._lock:
             due = [round for round in self._published if round <= through]
@@ -114,7 +114,7 @@ class ExchangeRule(Protocol):
         screen: the update filter, which shares `counts`.
     """
 
-    screen: Screen
+    screen: UpdateFilter
     counts: Counter[str]
 
     def begin(self, round: int) -> None:
@@ -136,7 +136,7 @@ class ExchangeRule(Protocol):
     def is_ready(self, through: int) -> bool:
         """Whether this worker's own rounds are encoded far enough to apply up to `through`."""
 
-    def collect(self, through: int, values: Vector, items: list[Received], sharers: int) -> Vector:
+    def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         """Apply the received contributions.
 
         Args:

@@ -25,22 +25,22 @@ from typing import Any
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import MessageError
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
+from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
-from peers.neighbours.sides import Reachability
-from peers.neighbours.states import State, States
-from peers.neighbours.weighing import Taken, Weighing
+from peers.neighbours.states import NeighbourState, States
+from peers.neighbours.weighing import AcceptedStates, Weighing
 from peers.session.lease import LeaseKeeper, heartbeat_s
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
-from peers.session.states import Shelf, Vectors, await_state, layout_of
+from peers.session.states import JoinStates, Vectors, await_state, layout_of
 from peers.vectors.buffers import BufferPool
 from peers.vectors.graph import Graph
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_state
 
 Load = Callable[[Vectors, dict[str, Any]], None]
@@ -58,7 +58,7 @@ class NeighbourTotals:
     staleness: int = 0
 
 
-def first_vector(peer: int, state: State) -> np.ndarray:
+def first_vector(peer: int, state: NeighbourState) -> np.ndarray:
     """Return the first, or only, vector of a state."""
     return next(iter(state.vectors.values()))
 
@@ -96,13 +96,13 @@ class Neighbours:
         self._lease = lease
         self._log = log
         self._me = bus.worker
-        self._screen = Screen(bus.worker, options.norm_gate, options.offences, is_alike=False, log=log)
+        self._screen = UpdateFilter(bus.worker, options.norm_gate, options.offences, is_alike=False, log=log)
         lead = (1 + (options.slack or 0)) * max(1, graph.diameter) if options.lead is None else options.lead
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.states = States(bus.worker, self.roster, options, lead, self._screen.note_refused)
         self._buffers = BufferPool(16)
         self._session = Session(bus, layout, self.states, options, log, self._buffers)
-        self._shelf = Shelf(bus, self._session.submit, options.lease_s)
+        self._shelf = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         self._staleness: list[int] = []
         self._absent_weight = 0.0
@@ -235,7 +235,7 @@ class Neighbours:
         """Queue a job for the sender thread, in order with the posts."""
         self._session.submit(job)
 
-    def collect(self, round: int, absent: Collection[int] = ()) -> dict[int, State]:
+    def collect(self, round: int, absent: Collection[int] = ()) -> dict[int, NeighbourState]:
         """Wait for the neighbours' states of a round, and return them unfiltered, in worker order.
 
         Args:
@@ -260,9 +260,9 @@ class Neighbours:
         self,
         round: int,
         own: np.ndarray,
-        read: Callable[[int, State], np.ndarray] = first_vector,
+        read: Callable[[int, NeighbourState], np.ndarray] = first_vector,
         absent: Collection[int] = (),
-    ) -> Taken:
+    ) -> AcceptedStates:
         """Like `collect`, but also apply the update filter and compute the weights.
 
         Args:
@@ -285,7 +285,7 @@ class Neighbours:
             self.note_used(peer, state)
         return taken
 
-    def note_used(self, peer: int, state: State, more_bytes: int = 0) -> None:
+    def note_used(self, peer: int, state: NeighbourState, more_bytes: int = 0) -> None:
         """Count a state as used in the current round.
 
         Args:

@@ -17,16 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.errors import BusError, MessageError
 from peers.session.states import Vectors, fetch_state, layout_of, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 
 MOST_THREADS = 8
 
 
-class Order(NamedTuple):
+class ParcelVersion(NamedTuple):
     """Identifies one version of a peer's parcel."""
 
     peer: int
@@ -64,8 +64,8 @@ class Parcels:
         self._layouts = {name: layout_of(fingerprint, of_one, codecs[name]) for name, of_one in sizes.items()}
         self._written = {name: deque[int](maxlen=kept) for name in sizes}
         self._lock = threading.Lock()
-        self._ordered: set[Order] = set()
-        self._found: dict[Order, Vectors | None] = {}
+        self._ordered: set[ParcelVersion] = set()
+        self._found: dict[ParcelVersion, Vectors | None] = {}
         self._threads: ThreadPoolExecutor | None = None
         self.counts: Counter[str] = Counter()
 
@@ -80,7 +80,7 @@ class Parcels:
         kept = version - written[0] + 1
         self._submit(partial(post_state, self._bus, self._layouts[name], name, version, vectors, {}, kept))
 
-    def order(self, orders: Collection[Order]) -> None:
+    def order(self, orders: Collection[ParcelVersion]) -> None:
         """Start fetching these versions, unless they are already being fetched."""
         with self._lock:
             new = [order for order in dict.fromkeys(orders) if order not in self._ordered]
@@ -91,11 +91,11 @@ class Parcels:
             assert self._threads is not None
             self._threads.submit(self._read, order)
 
-    def _read(self, order: Order) -> None:
+    def _read(self, order: ParcelVersion) -> None:
         vectors: Vectors | None = None
         reason = ""
         try:
-            sought = Sought(order.incarnation, order.version, order.version, order.name)
+            sought = RoundQuery(order.incarnation, order.version, order.version, order.name)
             # The version was written before the state that names it. If it is gone, a newer one will be named soon.
             found = fetch_state(self._bus, self._layouts[order.name], order.peer, sought)
             vectors = None if found is None else found[0]
@@ -114,7 +114,7 @@ class Parcels:
         """Whether any fetch is still pending."""
         return bool(self._ordered)
 
-    def found(self) -> dict[Order, Vectors | None]:
+    def found(self) -> dict[ParcelVersion, Vectors | None]:
         """Return the parcels fetched since the last call; None for a missing or invalid one."""
         with self._lock:
             found, self._found = self._found, {}

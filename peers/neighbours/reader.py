@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 
 from peers.errors import MessageError
-from peers.neighbours.sides import Reachability
+from peers.neighbours.reachability import Reachability
 from peers.neighbours.states import States
 from peers.session.lease import LeaseKeeper
 from peers.session.reader import ServerReader
-from peers.types import Lease, Posted, Sought
+from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.pool import POOL
 from peers.wire.header import decode_header, is_chunk
 
@@ -116,7 +116,7 @@ class NeighbourReader(ServerReader):
         POOL.map(lambda peer: self._take_round(peer, found[peer]), large)
         return bool(found)
 
-    def _take_round(self, peer: int, posted: Posted) -> None:
+    def _take_round(self, peer: int, posted: PostedRound) -> None:
         try:
             found = [received for entry in posted.entries or () if (received := self._decoder.feed(entry))]
         except MessageError as error:
@@ -134,13 +134,15 @@ class NeighbourReader(ServerReader):
         """Drop a peer whose lease is gone, after checking its board for a goodbye if the server responds."""
         record = self._roster.peers[peer]
         if not self._outage.is_on and record.takes_part:
-            posted = self._bus.look({peer: Sought(record.incarnation, record.clock + 1, None, self._states.board)}, 0.0)
+            posted = self._bus.look(
+                {peer: RoundQuery(record.incarnation, record.clock + 1, None, self._states.board)}, 0.0
+            )
             if peer in posted and _is_goodbye(posted[peer]):
                 self._take_round(peer, posted[peer])
         super()._drop(peer, reason)
 
 
-def _is_goodbye(posted: Posted) -> bool:
+def _is_goodbye(posted: PostedRound) -> bool:
     """Whether the newest round of a board is a goodbye."""
     try:
         return decode_header((posted.entries or [])[0].header).k == "goodbye"

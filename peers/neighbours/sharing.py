@@ -12,8 +12,8 @@ A strategy returns the vectors to post, and a public vector: this worker's count
 the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
 that average and the own public vector.
 
-Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `Full` up to rounding.
-Choco preserves the mean of all workers.
+Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `FullSharing` up to
+rounding. Choco preserves the mean of all workers.
 
 Sources: Alistarh et al., "The Convergence of Sparsified Gradient Methods", NeurIPS 2018; Dhasade et al., "Get More for
 Less in Decentralized Learning Systems" (JWINS), ICDCS 2023; Koloskova, Stich, Jaggi, "Decentralized Stochastic
@@ -31,7 +31,7 @@ import numpy as np
 
 from peers.codecs.base import Codec, round_off
 from peers.codecs.sparse import Sparse as Chosen
-from peers.neighbours.states import State
+from peers.neighbours.states import NeighbourState
 
 MODEL = "model"
 # The wavelet transform of JWINS.
@@ -40,7 +40,7 @@ WAVELET, LEVELS, BORDER = "sym2", 4, "periodization"
 OWN, ANSWER_ROUNDS = "own", 2
 
 
-class Offer(NamedTuple):
+class SharingOffer(NamedTuple):
     """The part of a state that a worker posts.
 
     Attributes:
@@ -54,7 +54,7 @@ class Offer(NamedTuple):
     public: np.ndarray
 
 
-class Full:
+class FullSharing:
     """Sends all weights. The base class of the other strategies; not thread-safe.
 
     Args:
@@ -83,11 +83,11 @@ class Full:
         """The vectors that a checkpoint has to keep, float32 by name."""
         return {}
 
-    def offer(self, round: int, values: np.ndarray) -> Offer:
+    def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         """Select the part of the weights, float32 (size,), to send in a round."""
-        return Offer({MODEL: values}, {}, values)
+        return SharingOffer({MODEL: values}, {}, values)
 
-    def read(self, peer: int, state: State) -> np.ndarray:
+    def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         """Reconstruct a neighbour's public vector. Raises KeyError if the state lacks it."""
         return state.vectors[MODEL]
 
@@ -105,7 +105,7 @@ class Full:
         return mixed
 
 
-class TopKSharing(Full):
+class TopKSharing(FullSharing):
     """Sends the weights that changed most since they were last sent.
 
     Args:
@@ -131,18 +131,18 @@ class TopKSharing(Full):
     def _restored(self, values: np.ndarray) -> np.ndarray:
         return values
 
-    def offer(self, round: int, values: np.ndarray) -> Offer:
+    def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         kind, chosen = self._kind(round)
         self._public = self._transformed(values)
         positions = chosen.choose(self._public - self._travelled)
         sent = np.full_like(self._public, np.nan)
         sent[positions] = self._travelled[positions] = self._public[positions]
-        return Offer({kind: sent}, {}, self._public)
+        return SharingOffer({kind: sent}, {}, self._public)
 
     def _kind(self, round: int) -> tuple[str, Chosen]:
         return MODEL, self._chosen
 
-    def read(self, peer: int, state: State) -> np.ndarray:
+    def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         (sent,) = (vector for kind, vector in state.vectors.items() if kind in self.kinds)
         return np.where(np.isnan(sent), self._public, sent)
 
@@ -189,7 +189,7 @@ class WaveletSharing(TopKSharing):
         return self._fractions[np.random.default_rng((*self._draw, round)).integers(len(self._fractions))]
 
 
-class RandomSharing(Full):
+class RandomSharing(FullSharing):
     """Sends weights at random positions. The positions are derived from the seed, sender and round, and not sent.
 
     Args:
@@ -209,11 +209,11 @@ class RandomSharing(Full):
         draw = np.random.default_rng((self._seed, worker, round))
         return draw.choice(self._size, self._count, replace=False, shuffle=False)
 
-    def offer(self, round: int, values: np.ndarray) -> Offer:
+    def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         self._public = values
-        return Offer({MODEL: values[self._places(self._worker, round)]}, {}, values)
+        return SharingOffer({MODEL: values[self._places(self._worker, round)]}, {}, values)
 
-    def read(self, peer: int, state: State) -> np.ndarray:
+    def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         found = self._public.copy()
         found[self._places(peer, state.round)] = state.vectors[MODEL]
         return found
@@ -235,12 +235,12 @@ class NeighbourCopy(NamedTuple):
     round: int
     incarnation: str = ""
 
-    def fits(self, state: State, ahead: int) -> bool:
+    def fits(self, state: NeighbourState, ahead: int) -> bool:
         """Whether a state is `ahead` rounds after this copy, of the same incarnation."""
         return self.incarnation in ("", state.incarnation) and state.round == self.round + ahead
 
 
-class ChocoSharing(Full):
+class ChocoSharing(FullSharing):
     """CHOCO-SGD: the neighbours keep a copy of a worker's weights, and it sends the largest differences from that copy.
 
     Every round's state is needed, in order. A worker that misses one requests the full weights, which arrive two rounds
@@ -277,7 +277,7 @@ class ChocoSharing(Full):
         known = {str(peer): copy.values for peer, copy in self._copies.items() if copy.round == self._round}
         return known | ({OWN: self._own} if self._own.size else {})
 
-    def offer(self, round: int, values: np.ndarray) -> Offer:
+    def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         if self._is_asked or not self._own.size:
             self._own = round_off(self._codec, values.copy())
             vectors = {"whole": values}
@@ -291,13 +291,13 @@ class ChocoSharing(Full):
         extras = {f"ask{peer}": 1.0 for peer, since in sorted(self._asked.items()) if since == self._round}
         self._round = round
         self._is_asked = False
-        return Offer(vectors, extras, self._own)
+        return SharingOffer(vectors, extras, self._own)
 
     @staticmethod
     def _add(known: np.ndarray, sent: np.ndarray) -> None:
         known += np.where(np.isnan(sent), np.float32(0), sent)
 
-    def read(self, peer: int, state: State) -> np.ndarray:
+    def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         copy = self._copies.get(peer)
         if copy is not None and copy.fits(state, 0) and copy.incarnation:
             return copy.values
@@ -320,7 +320,7 @@ class ChocoSharing(Full):
         return moved
 
 
-def build(settings: Any, size: int, codec: Codec, seed: int, worker: int) -> Full:
+def build(settings: Any, size: int, codec: Codec, seed: int, worker: int) -> FullSharing:
     """Build the sharing strategy from a mode's settings.
 
     Args:
@@ -339,4 +339,4 @@ def build(settings: Any, size: int, codec: Codec, seed: int, worker: int) -> Ful
             return WaveletSharing(size, codec, settings.fractions, seed, worker)
         case "choco":
             return ChocoSharing(size, codec, settings.fraction, settings.step_size, worker)
-    return Full(size, codec)
+    return FullSharing(size, codec)

@@ -27,10 +27,10 @@ import numpy as np
 from peers.neighbours.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Peer, Roster
-from peers.types import Lease, Received, Sought
+from peers.types import Lease, PeerMessage, RoundQuery
 
 
-class State(NamedTuple):
+class NeighbourState(NamedTuple):
     """A neighbour's state of one round.
 
     Attributes:
@@ -78,20 +78,20 @@ class States(Mailbox):
         self._unread: set[int] = set()
         # The workers that are also neighbours in the next round, and their prefetched incarnation and messages.
         self._next: frozenset[int] = frozenset()
-        self._early: dict[int, tuple[str, list[Received] | None]] = {}
+        self._early: dict[int, tuple[str, list[PeerMessage] | None]] = {}
         # Neighbours of this round whose leases have not been read yet.
         self._unmet: set[int] = set()
         # The peers whose Redis is not responding; their leases are not waited for.
         self._silent: set[int] = set()
-        self._states: dict[int, State] = {}
-        self._replaced: list[State] = []
+        self._states: dict[int, NeighbourState] = {}
+        self._replaced: list[NeighbourState] = []
         # By peer: the incarnation that has requested this worker's state, and the one that has received it.
         self._requests: dict[int, str] = {}
         self._granted: dict[int, str] = {}
 
     # --- called by the reader threads: the boards ---------------------------------------------
 
-    def sought(self, peers: Collection[int], timeout_s: float) -> dict[int, Sought]:
+    def sought(self, peers: Collection[int], timeout_s: float) -> dict[int, RoundQuery]:
         """Return the rounds to read from these peers' boards; wait up to `timeout_s` if there are none."""
         with self.roster.lock:
             found = self._sought(peers)
@@ -100,14 +100,14 @@ class States(Mailbox):
                 found = self._sought(peers)
             return found
 
-    def _sought(self, peers: Collection[int]) -> dict[int, Sought]:
+    def _sought(self, peers: Collection[int]) -> dict[int, RoundQuery]:
         found = {}
         for number in peers:
             if number not in self._unread and not self._may_prefetch(number):
                 continue
             round = self._round if number in self._unread else self._round + 1
             if (rounds := self._usable_rounds(number, round)) is not None:
-                found[number] = Sought(self.roster.peers[number].incarnation, *rounds, self.board)
+                found[number] = RoundQuery(self.roster.peers[number].incarnation, *rounds, self.board)
         return found
 
     def _usable_rounds(self, number: int, round: int) -> tuple[int, int | None] | None:
@@ -152,7 +152,7 @@ class States(Mailbox):
         """Whether any of these peers' leases must be read before its board."""
         return not self._unmet.isdisjoint(peers)
 
-    def put(self, peer: int, round: int, found: list[Received] | None) -> None:
+    def put(self, peer: int, round: int, found: list[PeerMessage] | None) -> None:
         """Deliver the messages of one round from a peer's board; None for a rejected round."""
         with self.roster.lock:
             if found and found[0].kind == "goodbye":
@@ -164,7 +164,7 @@ class States(Mailbox):
                 self._keep_state(peer, round, found)
             self.roster.touch()
 
-    def _keep_state(self, peer: int, round: int, found: list[Received] | None) -> None:
+    def _keep_state(self, peer: int, round: int, found: list[PeerMessage] | None) -> None:
         incarnation = self.roster.peers[peer].incarnation
         if found is not None and (not found or any(received.round != round for received in found)):
             self.refused(peer, incarnation)
@@ -175,7 +175,7 @@ class States(Mailbox):
         if found:
             vectors = {received.kind: received.values for received in found}
             extras = {name: value for received in found for name, value in received.extras.items()}
-            self._states[peer] = State(round, incarnation, vectors, extras)
+            self._states[peer] = NeighbourState(round, incarnation, vectors, extras)
             self._note_stop(extras.get("stop"))
         # An invalid state counts as read, so that its sender cannot block this worker.
         self.roster.note(peer, round)
@@ -277,7 +277,7 @@ class States(Mailbox):
             self._sought_more.notify_all()
         return sorted(found | self._unmet)
 
-    def take_states(self) -> dict[int, State]:
+    def take_states(self) -> dict[int, NeighbourState]:
         """Return the usable states of this round, in worker order. Clears `is_behind` if no neighbour is ahead."""
         with self.roster.lock:
             peers = self.roster.peers

@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from peers.neighbours.states import State
-from peers.types import Received, Slice
+from peers.neighbours.states import NeighbourState
+from peers.types import PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.graph import Graph
 from peers.vectors.reduce import distance, weighted_sum
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 
 
-class Taken(NamedTuple):
+class AcceptedStates(NamedTuple):
     """The accepted states of a round.
 
     Attributes:
@@ -25,7 +25,7 @@ class Taken(NamedTuple):
         weights: the weights of these states and of the own one, in worker order. They sum to 1.
     """
 
-    states: dict[int, State]
+    states: dict[int, NeighbourState]
     vectors: dict[int, np.ndarray]
     weights: dict[int, float]
 
@@ -40,7 +40,7 @@ class Weighing:
         buffers: the buffer pool for sums.
     """
 
-    def __init__(self, worker: int, graph: Graph, screen: Screen, rounds_a_step: int, buffers: BufferPool):
+    def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_a_step: int, buffers: BufferPool):
         self._me = worker
         self._graph = graph
         self._screen = screen
@@ -50,17 +50,25 @@ class Weighing:
         self._away: Counter[int] = Counter()
 
     def weigh(
-        self, round: int, states: dict[int, State], own: np.ndarray, read: Callable[[int, State], np.ndarray]
-    ) -> tuple[Taken, dict[int, float]]:
+        self,
+        round: int,
+        states: dict[int, NeighbourState],
+        own: np.ndarray,
+        read: Callable[[int, NeighbourState], np.ndarray],
+    ) -> tuple[AcceptedStates, dict[int, float]]:
         """Return the accepted states, and their distances from `own`. See `Neighbours.take` for the arguments."""
         vectors, distances = self._screened(round, states, own, read)
         used = {peer: states[peer] for peer in vectors}
         for peer in self._graph.neighbours(self._me, round):
             self._away[peer] = max(0, self._away[peer] - 1) if peer in states else self._away[peer] + 1
-        return Taken(used, vectors, self._graph.weights(self._me, round, used)), distances
+        return AcceptedStates(used, vectors, self._graph.weights(self._me, round, used)), distances
 
     def _screened(
-        self, round: int, states: dict[int, State], own: np.ndarray, read: Callable[[int, State], np.ndarray]
+        self,
+        round: int,
+        states: dict[int, NeighbourState],
+        own: np.ndarray,
+        read: Callable[[int, NeighbourState], np.ndarray],
     ) -> tuple[dict[int, np.ndarray], dict[int, float]]:
         """Return the vectors that pass the update filter, and their distances from `own`.
 
@@ -72,7 +80,7 @@ class Weighing:
         part = Slice(place, place + 1)
         vectors: dict[int, np.ndarray] = {}
         distances: dict[int, float] = {}
-        terms: dict[bool, list[Received]] = {True: [], False: []}
+        terms: dict[bool, list[PeerMessage]] = {True: [], False: []}
         for peer, state in states.items():
             try:
                 vectors[peer] = read(peer, state)
@@ -84,11 +92,11 @@ class Weighing:
             steps_away = self._away[peer] / self._rounds_a_step
             # The negation keeps the gate on if the product or the norm is NaN.
             is_gated = not (steps_away and norm <= steps_away * self._screen.limit(part, peer))
-            terms[is_gated].append(Received("", peer, state.incarnation, state.round, norm=norm))
+            terms[is_gated].append(PeerMessage("", peer, state.incarnation, state.round, norm=norm))
         usable = {peer for is_gated in terms for peer in self._screen.usable(part, terms[is_gated], is_gated)}
         return {peer: vector for peer, vector in vectors.items() if peer in usable}, distances
 
-    def mix(self, taken: Taken, own: np.ndarray, name: str | None = None) -> np.ndarray:
+    def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:
         """Return the weighted average of a round's states as a new float32 (size,) array.
 
         The terms are summed in worker order, so workers with equal weights get bitwise equal results.

@@ -17,7 +17,7 @@ ENOUGH = 4
 KEPT = 64
 
 
-class Deadline:
+class AdaptiveDeadline:
     """Estimates the deadline from answer times. Not thread-safe.
 
     Args:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
-from peers.types import Received
+from peers.types import PeerMessage
 
 KEPT = 4
 # How many rounds' start times are remembered, to time late answers.
@@ -33,7 +33,7 @@ class Messages(Mailbox):
     def __init__(
         self,
         roster: Roster,
-        deadline: Deadline,
+        deadline: AdaptiveDeadline,
         refused: Callable[[int, str], None],
         now: Callable[[], float] = time.monotonic,
     ):
@@ -49,7 +49,7 @@ class Messages(Mailbox):
         """Until its hello arrives, a restarted peer can neither lead nor be in a cohort."""
         self.roster.join(sender, incarnation)
 
-    def keep(self, received: Received) -> None:
+    def keep(self, received: PeerMessage) -> None:
         received.at_s = self._now()
         if received.round <= self._closed.get(received.kind, -1):
             self.count("late")
@@ -58,7 +58,7 @@ class Messages(Mailbox):
         super().keep(received)
         self.arrivals += 1
 
-    def since(self, at_s: float, kinds: Iterable[str]) -> list[Received]:
+    def since(self, at_s: float, kinds: Iterable[str]) -> list[PeerMessage]:
         """Return the kept messages of these kinds that arrived at `at_s` or later, oldest first per sender and kind."""
         found = [received for kind in kinds for kept in self.all_of(kind).values() for received in kept]
         return [received for received in found if received.at_s >= at_s]
@@ -84,7 +84,7 @@ class Messages(Mailbox):
             if (kind, round) in self._since:
                 self._deadline.note(at_s - self._since[kind, round])
 
-    def take_newest(self, kind: str, sender: int) -> Received | None:
+    def take_newest(self, kind: str, sender: int) -> PeerMessage | None:
         """Return a sender's latest message of a kind, and discard it along with the older ones."""
         with self.roster.lock:
             kept = self._kept[kind].pop(sender, None)

@@ -24,20 +24,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError, StalledError
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import Messages
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
 from peers.session.states import Vectors, read_state
-from peers.types import Received, Sought
+from peers.types import PeerMessage, RoundQuery
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_state
 
 # How many vectors, and how many small messages, a stream retains for a slow reader.
@@ -47,7 +47,7 @@ KEPT_FIELDS = 64
 LOOK_S = 0.2
 
 
-class Awaited(NamedTuple):
+class AwaitedAnswers(NamedTuple):
     """The answers for which a leader waits.
 
     Attributes:
@@ -72,7 +72,7 @@ class Awaited(NamedTuple):
     refusal: str = ""
 
 
-class Rounds:
+class LeaderRounds:
     """One worker's side of a mode with rounds.
 
     Args:
@@ -96,7 +96,7 @@ class Rounds:
         bus: Bus,
         layout: RoundLayout,
         leadership: Leadership,
-        deadline: Deadline,
+        deadline: AdaptiveDeadline,
         options: Options,
         log: Callable[[str], None],
     ):
@@ -105,7 +105,7 @@ class Rounds:
         self._options = options
         self._log = log
         # The filter's history is local, so a new leader starts afresh. A study has few rounds, so it gates early.
-        self.screen = Screen(
+        self.screen = UpdateFilter(
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
         self.leadership = leadership
@@ -115,7 +115,7 @@ class Rounds:
         self.messages = Messages(self.roster, deadline, self.screen.note_refused)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
         # The latest valid announcement among the first `_noted` messages, the last of which arrived at `_noted_s`.
-        self._newest: Received | None = None
+        self._newest: PeerMessage | None = None
         self._noted, self._noted_s = 0, 0.0
         self._is_caught_up = True
         round_entries = sum(map(layout.on_boards.entries, layout.states))
@@ -158,7 +158,7 @@ class Rounds:
         """Post a state.
 
         Args:
-            board, round, kept: as in `peers.bus.door.Bus.post`.
+            board, round, kept: as in `peers.bus.interface.Bus.post`.
             vectors: float32 by name, from the layout's states. The sender thread reads them later, as in
                 `Session.publish`.
             extras: scalars to send with them.
@@ -185,7 +185,7 @@ class Rounds:
         else:
             self.session.submit(give)
 
-    def expect(self, announced: Received, board: str, round: int) -> None:
+    def expect(self, announced: PeerMessage, board: str, round: int) -> None:
         """Prefetch a state before its announcement, for a later `look_up`.
 
         A state that is posted within a second arrives immediately; a later one costs an extra round trip.
@@ -196,10 +196,10 @@ class Rounds:
         """
         # Any failure recurs in `look_up`, which reports it.
         with contextlib.suppress(BusError):
-            self._bus.expect({announced.sender: Sought(announced.incarnation, round, round, board)})
+            self._bus.expect({announced.sender: RoundQuery(announced.incarnation, round, round, board)})
 
     def look_up(
-        self, announced: Received, board: str, round: int, names: Collection[str]
+        self, announced: PeerMessage, board: str, round: int, names: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
         """Read the state that an announcement refers to: float32 vectors by name, and their scalars.
 
@@ -214,7 +214,7 @@ class Rounds:
             StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
         """
         sender = announced.sender
-        sought = Sought(announced.incarnation, round, round, board)
+        sought = RoundQuery(announced.incarnation, round, round, board)
         timer = self.roster.start_timer(lambda: f"the state of round {round} of worker {sender}")
         has_failed = False
         # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
@@ -238,7 +238,7 @@ class Rounds:
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 timer.tick()
 
-    def has_gone_on(self, announced: Received) -> bool:
+    def has_gone_on(self, announced: PeerMessage) -> bool:
         """Whether the sender of an announcement is gone, or has made another one since."""
         peer = self.roster.peers[announced.sender]
         if not peer.is_here or peer.incarnation != announced.incarnation:
@@ -248,7 +248,7 @@ class Rounds:
 
     # --- gathering ----------------------------------------------------------------------------
 
-    def gather(self, awaited: Awaited, add: Callable[[Received], None]) -> dict[int, Received]:
+    def gather(self, awaited: AwaitedAnswers, add: Callable[[PeerMessage], None]) -> dict[int, PeerMessage]:
         """Wait until all live senders have answered, the deadline passes, or another worker leads.
 
         Only a sender's first answer counts, and only if it is of the current term. A round may have several gathers;
@@ -260,7 +260,7 @@ class Rounds:
         Returns:
             The answers by sender.
         """
-        kept: dict[int, Received] = {}
+        kept: dict[int, PeerMessage] = {}
         until_s = time.monotonic() + awaited.timeout_s
         try:
             while True:
@@ -280,13 +280,13 @@ class Rounds:
             self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
         return kept
 
-    def close_round(self, kind: str, round: int, answers: Iterable[Received]) -> None:
+    def close_round(self, kind: str, round: int, answers: Iterable[PeerMessage]) -> None:
         """Treat further answers as late, and record the times of these answers for the deadline."""
         self.messages.close_round(kind, round)
         for received in answers:
             self.messages.note_answer(kind, round, received.at_s)
 
-    def _message(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> Received | None:
+    def _message(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> PeerMessage | None:
         received = self.messages.get(kind, sender, round)
         term = self.leadership.term
         if received is None:
@@ -296,12 +296,12 @@ class Rounds:
         is_ours = said.get("term", term) == term and all(said.get(name) == value for name, value in tag.items())
         return received if is_ours else None
 
-    def _fresh(self, awaited: Awaited, kept: Collection[int]) -> list[Received]:
+    def _fresh(self, awaited: AwaitedAnswers, kept: Collection[int]) -> list[PeerMessage]:
         absent = [sender for sender in awaited.senders if sender not in kept]
         found = [self._message(awaited.kind, sender, awaited.round, awaited.tag) for sender in absent]
         return [received for received in found if received is not None]
 
-    def _missing(self, awaited: Awaited, kept: Collection[int]) -> list[int]:
+    def _missing(self, awaited: AwaitedAnswers, kept: Collection[int]) -> list[int]:
         """Return the senders whose answer may still arrive."""
         # A peer that said goodbye after this round has answered, but the answer may still be unread on its direct
         # stream.
@@ -316,7 +316,7 @@ class Rounds:
             and not (awaited.refusal and self._message(awaited.refusal, sender, awaited.round, {}))
         ]
 
-    def _is_over(self, awaited: Awaited, kept: Collection[int]) -> bool:
+    def _is_over(self, awaited: AwaitedAnswers, kept: Collection[int]) -> bool:
         missing = self._missing(awaited, kept)
         return not missing or len(kept) + len(missing) < awaited.least or self.leader() != self._bus.worker
 
@@ -328,7 +328,7 @@ class Rounds:
         may_lead = self._is_caught_up and len(self.roster.reached(0)) >= self._options.min_peers
         return self.leadership.leader({*self.roster.members(), *([self._bus.worker] if may_lead else [])})
 
-    def newest(self) -> tuple[int, Received] | None:
+    def newest(self) -> tuple[int, PeerMessage] | None:
         """Return the sender of the latest valid announcement and the announcement itself, or None."""
         self._note_claims()
         newest = self._newest
@@ -347,7 +347,7 @@ class Rounds:
             if newest is None or not self.is_in_force(newest.sender, newest) or _place(newest) < _place(received):
                 self._newest = received
 
-    def is_in_force(self, sender: int, received: Received) -> bool:
+    def is_in_force(self, sender: int, received: PeerMessage) -> bool:
         """Whether an announcement is from the current leader, or from one with a better claim."""
         return self.leadership.is_in_force(sender, term_of(received))
 
@@ -356,7 +356,7 @@ class Rounds:
         return self.session.stats(self.screen) | {"staleness_mean": 0.0, "staleness_max": 0}
 
 
-def _place(announcement: Received) -> tuple[int, bool]:
+def _place(announcement: PeerMessage) -> tuple[int, bool]:
     """The sort key for one leader's announcements: by round, with the end after the start."""
     return announcement.round, announcement.kind == "round_end"
 
@@ -366,7 +366,7 @@ def kept_entries(layout: RoundLayout) -> int:
     return KEPT_VECTORS * max((layout.entries(kind) for kind in layout.kinds), default=1) + KEPT_FIELDS
 
 
-def term_of(received: Received) -> int:
+def term_of(received: PeerMessage) -> int:
     """Return an announcement's term, or -1, which no leader has, if it is missing or invalid."""
     term = received.fields.get("term")
     return term if isinstance(term, int) and 0 <= term < 2**48 else -1

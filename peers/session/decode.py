@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from peers.errors import MessageError
-from peers.types import Entry, Received
+from peers.types import PeerMessage, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import norm
 from peers.vectors.turns import TURNS
@@ -47,7 +47,7 @@ class Decoder:
         self._buffers = buffers
         self._streams: dict[tuple[int, bool], _AssemblyState] = {}
 
-    def feed(self, entry: Entry) -> Received | None:
+    def feed(self, entry: StreamEntry) -> PeerMessage | None:
         """Add an entry, and return the message if this entry completes it.
 
         Raises:
@@ -56,7 +56,7 @@ class Decoder:
         with TURNS:
             return self._feed(entry)
 
-    def _feed(self, entry: Entry) -> Received | None:
+    def _feed(self, entry: StreamEntry) -> PeerMessage | None:
         stream = self._streams.get((entry.sender, entry.is_direct))
         if stream is None or stream.incarnation != entry.incarnation:
             stream = _AssemblyState(entry.incarnation, Assembler(self._layout, self._buffers))

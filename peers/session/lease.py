@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.errors import BusError, DuplicateError, LeaseExpiredError, PeersError, SetupError
 from peers.session.processes import is_dead, is_same_host, process_birth, this_host

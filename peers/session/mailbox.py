@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 from peers.errors import MessageError
 from peers.session.roster import Roster
-from peers.types import Received
+from peers.types import PeerMessage
 
 SESSION_MAPS = frozenset({"hello", "goodbye"})
 
@@ -36,12 +36,12 @@ class Mailbox:
         self.refused = refused
         self._most = most
         # By kind and sender.
-        self._kept: defaultdict[str, dict[int, deque[Received]]] = defaultdict(dict)
+        self._kept: defaultdict[str, dict[int, deque[PeerMessage]]] = defaultdict(dict)
         self._counts: Counter[str] = Counter()
 
     # --- called by the reader threads ---------------------------------------------------------
 
-    def feed(self, received: Received) -> None:
+    def feed(self, received: PeerMessage) -> None:
         """Deliver a message. Never raises for anything that a peer can send."""
         with self.roster.lock:
             try:
@@ -51,7 +51,7 @@ class Mailbox:
                 self.refused(received.sender, received.incarnation)
             self.roster.touch()
 
-    def accept(self, received: Received) -> None:
+    def accept(self, received: PeerMessage) -> None:
         """Handle a message, with the lock held. For invalid content, raise one of the errors that `feed` catches."""
         sender, incarnation, fields = received.sender, received.incarnation, received.fields
         if received.kind == "goodbye":
@@ -66,7 +66,7 @@ class Mailbox:
         else:
             self.roster.admit(sender, received.round, incarnation)
 
-    def keep(self, received: Received) -> None:
+    def keep(self, received: PeerMessage) -> None:
         """Keep a message until it is taken."""
         self._kept[received.kind].setdefault(received.sender, deque(maxlen=self._most)).append(received)
 
@@ -91,9 +91,9 @@ class Mailbox:
         with self.roster.lock:
             return dict(self._counts)
 
-    def take(self, kind: str, through: int) -> list[Received]:
+    def take(self, kind: str, through: int) -> list[PeerMessage]:
         """Remove and return the messages of a kind up to round `through`, in worker and round order."""
-        found: list[Received] = []
+        found: list[PeerMessage] = []
         with self.roster.lock:
             for kept in self._kept[kind].values():
                 due = [received for received in kept if received.round <= through]
@@ -102,7 +102,7 @@ class Mailbox:
                     kept.remove(received)
         return sorted(found, key=lambda received: (received.sender, received.round))
 
-    def get(self, kind: str, sender: int, round: int | None = None) -> Received | None:
+    def get(self, kind: str, sender: int, round: int | None = None) -> PeerMessage | None:
         """The newest message of a kind from a sender, or the one of a round."""
         with self.roster.lock:
             for received in reversed(self._kept[kind].get(sender, ())):
@@ -110,7 +110,7 @@ class Mailbox:
                     return received
             return None
 
-    def all_of(self, kind: str) -> dict[int, list[Received]]:
+    def all_of(self, kind: str) -> dict[int, list[PeerMessage]]:
         """All kept messages of a kind, by sender, oldest first."""
         with self.roster.lock:
             return {sender: list(kept) for sender, kept in self._kept[kind].items() if kept}

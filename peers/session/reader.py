@@ -12,14 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.outage import Outage
 from peers.errors import BusError, MessageError, PeersError
 from peers.session.decode import Decoder
 from peers.session.lease import heartbeat_s
 from peers.session.mailbox import Mailbox
 from peers.session.roster import failed
-from peers.types import Entry, Lease
+from peers.types import Lease, StreamEntry
 from peers.vectors.pool import POOL
 from peers.wire.header import is_chunk
 
@@ -139,7 +139,7 @@ class ServerReader:
         """Read the available entries, waiting if necessary, and return whether there were any. Raises BusError."""
         entries = self._bus.receive(self._server, timeout_s)
         if POOL.size > 1 and any(map(is_chunk, entries)):
-            by_sender: dict[int, list[Entry]] = {}
+            by_sender: dict[int, list[StreamEntry]] = {}
             for entry in entries:
                 by_sender.setdefault(entry.sender, []).append(entry)
             POOL.map(self._take_all, list(by_sender.values()))
@@ -147,7 +147,7 @@ class ServerReader:
             self._take_all(entries)
         return bool(entries)
 
-    def _take_all(self, entries: Sequence[Entry]) -> None:
+    def _take_all(self, entries: Sequence[StreamEntry]) -> None:
         """Decode entries in order. Threads may call this concurrently for different senders."""
         again: set[tuple[int, bool]] = set()
         for entry in entries:
@@ -159,7 +159,7 @@ class ServerReader:
                 self._bus.read_again(entry)
                 again.add(stream)
 
-    def _take(self, entry: Entry) -> bool:
+    def _take(self, entry: StreamEntry) -> bool:
         """Decode an entry. Returns False if it was corrupted in transit and should be reread."""
         try:
             received = self._decoder.feed(entry)

@@ -18,7 +18,7 @@ from typing import Any
 from peers.bus.busy import BusyTimer
 from peers.errors import PeersError, StalledError
 from peers.options import Options
-from peers.types import LOG_AFTER_S, Company
+from peers.types import LOG_AFTER_S, MembershipView
 from peers.wording import term
 
 
@@ -244,12 +244,12 @@ class Roster:
         with self.lock:
             return {number: peer.incarnation for number, peer in self.peers.items() if peer.incarnation}
 
-    def company(self, last: int) -> Company:
+    def company(self, last: int) -> MembershipView:
         """Return the live and the lost peers of a run whose last round is `last`."""
         with self.lock:
             lost = tuple(number for number, peer in self.peers.items() if peer.is_lost)
             has_finished = any(peer.last is not None and peer.last >= last for peer in self.peers.values())
-            return Company(self.live(), lost, has_finished)
+            return MembershipView(self.live(), lost, has_finished)
 
     def lacking(self, round: int) -> int:
         """Return how many more peers are needed in `round` to reach `min_peers`."""

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import StalledError
 from peers.options import Options
 from peers.session.decode import Decoder
@@ -27,7 +27,7 @@ from peers.session.roster import failed
 from peers.session.sender import Sender
 from peers.types import Buffer, Slice
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.layout import Layout
 
@@ -176,7 +176,7 @@ class Session:
 
     # --- counting -----------------------------------------------------------------------------
 
-    def stats(self, screen: Screen, *dropped: Mapping[str, int]) -> dict[str, Any]:
+    def stats(self, screen: UpdateFilter, *dropped: Mapping[str, int]) -> dict[str, Any]:
         """Return the cumulative bytes, seconds, retries, unused messages and violations, and the number of live peers.
 
         Args:

@@ -16,11 +16,11 @@ from typing import Any
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.codecs.base import Codec
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import MessageError, StalledError
-from peers.types import Posted, Sought
+from peers.types import PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.assembler import Assembler
 from peers.wire.encode import encode_fields, encode_state
@@ -34,7 +34,7 @@ Vectors = dict[str, np.ndarray]
 FACTS = "facts"
 POLL_S = 0.05
 # How much longer than a lease a joining worker waits for a state.
-PATIENCE_S = 5.0
+STATE_GRACE_S = 5.0
 
 
 def layout_of(fingerprint: bytes, sizes: Mapping[str, int], codec: Codec = CODECS["raw"]) -> WholeVectors:
@@ -56,7 +56,7 @@ def post_state(
     bus.post(round, entries, kept, board)
 
 
-def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: Sought) -> tuple[Vectors, dict[str, Any]] | None:
+def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: RoundQuery) -> tuple[Vectors, dict[str, Any]] | None:
     """Return a state's vectors and dict, or None if it is not on the board.
 
     Raises:
@@ -70,7 +70,7 @@ def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: Sought) -> tu
 
 
 def read_state(
-    layout: WholeVectors, posted: Posted, names: Collection[str], buffers: BufferPool
+    layout: WholeVectors, posted: PostedRound, names: Collection[str], buffers: BufferPool
 ) -> tuple[Vectors, dict[str, Any]]:
     """Decode a posted state into named float32 vectors and their small values.
 
@@ -114,11 +114,11 @@ def await_state(
         StalledError: no state arrived in time, or the helper has restarted.
         BusError, MessageError: as in `fetch_state`.
     """
-    deadline = time.monotonic() + step_s + lease_s + PATIENCE_S
+    deadline = time.monotonic() + step_s + lease_s + STATE_GRACE_S
     server = next(number for number, peers in enumerate(bus.servers) if helper in peers)
     while True:
         check()
-        found = fetch_state(bus, layout, helper, Sought(incarnation, 0, None, bus.incarnation))
+        found = fetch_state(bus, layout, helper, RoundQuery(incarnation, 0, None, bus.incarnation))
         if found is not None:
             return found
         if time.monotonic() >= deadline:
@@ -127,11 +127,11 @@ def await_state(
         if lease is not None and lease.incarnation != incarnation:
             raise StalledError(f"worker {helper} was restarted before it sent its state")
         if lease is None or lease.phase != "training":
-            deadline = min(deadline, time.monotonic() + lease_s + PATIENCE_S)
+            deadline = min(deadline, time.monotonic() + lease_s + STATE_GRACE_S)
         time.sleep(POLL_S)
 
 
-class Shelf:
+class JoinStates:
     """The states that a worker posts for joining peers, each on a board named after the joiner's incarnation.
 
     Args:

@@ -11,7 +11,7 @@ import msgspec
 
 from peers.codecs.base import Codec
 from peers.errors import MessageError
-from peers.types import Entry, Received, Slice
+from peers.types import PeerMessage, Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.fields import decode_fields
 from peers.wire.header import MAX_HEADER_BYTES, MAX_ROUND, VERSION, Header, decode_header, has_valid_checksum, is_intact
@@ -30,12 +30,12 @@ class Assembler:
         self._layout = layout
         self._kinds = layout.carried
         self._buffers = buffers or BufferPool()
-        self._partial: Received | None = None
+        self._partial: PeerMessage | None = None
         self._pieces: list[Slice] = []
         self._codec: Codec | None = None
         self._next = 0
 
-    def feed(self, entry: Entry) -> Received | None:
+    def feed(self, entry: StreamEntry) -> PeerMessage | None:
         """Add an entry, and return the message if this entry completes it.
 
         Raises:
@@ -50,12 +50,12 @@ class Assembler:
                 self._partial = None
             raise
 
-    def _feed(self, entry: Entry) -> Received | None:
+    def _feed(self, entry: StreamEntry) -> PeerMessage | None:
         header = self._checked(entry)
         if header.k in self._kinds.maps:
             self._partial = None
             fields = decode_fields(entry.payload)
-            return Received(
+            return PeerMessage(
                 header.k, entry.sender, entry.incarnation, header.r, fields=fields, last_sequence=entry.sequence
             )
         if header.i == 0:
@@ -87,7 +87,7 @@ class Assembler:
         self._partial = None
         return partial
 
-    def _checked(self, entry: Entry) -> Header:
+    def _checked(self, entry: StreamEntry) -> Header:
         if len(entry.header) > MAX_HEADER_BYTES:
             raise MessageError(
                 "oversized", f"the header has {len(entry.header)} bytes; the limit is {MAX_HEADER_BYTES}"
@@ -109,7 +109,7 @@ class Assembler:
             raise MessageError("checksum", f"chunk {header.i} of {header.k} {header.r} is corrupted")
         return header
 
-    def _begin(self, entry: Entry, header: Header) -> None:
+    def _begin(self, entry: StreamEntry, header: Header) -> None:
         whole = Slice(header.a, header.b)
         usual = self._kinds.vectors[header.k]
         codec = next((codec for codec in usual if codec.name == header.c), None)
@@ -123,7 +123,7 @@ class Assembler:
         self._pieces = pieces
         self._codec = codec
         self._next = 0
-        self._partial = Received(
+        self._partial = PeerMessage(
             header.k,
             entry.sender,
             entry.incarnation,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from peers.codecs.checksum import checksum
-from peers.types import Buffer, Entry
+from peers.types import Buffer, StreamEntry
 
 VERSION = 5
 MAX_HEADER_BYTES = 4 * 1024
@@ -54,7 +54,7 @@ def encode_header(header: Header, payload: Buffer) -> bytes:
     return body + checksum(payload, checksum(body)).to_bytes(SUM_BYTES, "big")
 
 
-def is_chunk(entry: Entry) -> bool:
+def is_chunk(entry: StreamEntry) -> bool:
     """Whether an entry claims to belong to a message with several chunks, and so is large. Nothing is verified."""
     try:
         return len(entry.header) <= MAX_HEADER_BYTES and decode_header(entry.header).n > 1
@@ -62,7 +62,7 @@ def is_chunk(entry: Entry) -> bool:
         return False
 
 
-def is_intact(entry: Entry) -> bool:
+def is_intact(entry: StreamEntry) -> bool:
     """Whether an entry matches its checksum, and so arrived intact, even if it is not a valid message."""
     packed = bytes(entry.header)
     return checksum(entry.payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big") == packed[-SUM_BYTES:]

@@ -20,9 +20,9 @@ from peers.exchange.inbox import Inbox
 from peers.exchange.layout import ExchangeLayout
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
-from peers.session.meet import Rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
-from peers.types import Entry
+from peers.types import StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from peers.wire.fields import decode_fields
 from tests.chaos.fleet import Fleet
@@ -88,7 +88,7 @@ class Target:
 
     def feed(self, header: bytes, payload: bytes) -> None:
         self._sequence += 1
-        self._feed(Entry(1, "incarnation", self._sequence, True, header, payload))
+        self._feed(StreamEntry(1, "incarnation", self._sequence, True, header, payload))
 
     def taken(self) -> int:
         """The number of messages that were taken for good since the last call."""

@@ -13,7 +13,7 @@ from degan import user_code
 from degan.errors import SettingsError, UsageError
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs import choice, state, verdict
-from degan.storage.runs.choice import Choice, Figure
+from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.folder import read_run
 from tests.degan.reports.reading import text_of
 
@@ -122,16 +122,20 @@ def test_the_figures_pass_the_gate(tmp_path):
 
 
 def test_a_round_does_not_win_because_a_hard_site_is_absent():
-    first = Choice(metric="dice").after(1, [Figure(0, 0.9, 10), Figure(1, 0.3, 10)], patience=2)
-    second = first.after(2, [Figure(0, 0.8, 10)], patience=2)
+    first = BestRoundChoice(metric="dice").after(
+        1, [ValidationScore(0, 0.9, 10), ValidationScore(1, 0.3, 10)], patience=2
+    )
+    second = first.after(2, [ValidationScore(0, 0.8, 10)], patience=2)
     assert (second.best, second.stale, second.ended) == (1, 1, None)
     assert second.after(3, [], patience=2).ended == 3
-    assert second.after(3, [Figure(0, 0.91, 10), Figure(2, 0.1, 99)], patience=2).best == 3
+    assert second.after(3, [ValidationScore(0, 0.91, 10), ValidationScore(2, 0.1, 99)], patience=2).best == 3
 
 
 def test_figures_of_other_validation_cases_are_not_compared():
-    first = Choice(metric="dice").after(1, [Figure(0, 0.9, 10), Figure(1, 0.9, 30)], patience=1)
-    second = first.after(2, [Figure(0, 0.9, 10), Figure(1, 0.4, 180)], patience=1)
+    first = BestRoundChoice(metric="dice").after(
+        1, [ValidationScore(0, 0.9, 10), ValidationScore(1, 0.9, 30)], patience=1
+    )
+    second = first.after(2, [ValidationScore(0, 0.9, 10), ValidationScore(1, 0.4, 180)], patience=1)
     assert (second.best, second.ended) == (2, None)
 
 

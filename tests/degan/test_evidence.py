@@ -28,13 +28,13 @@ from degan.reports import study_table
 from degan.research.arena.cells import AVERAGED
 from degan.research.arena.claims import claims_of
 from degan.research.arena.standings import Standings
-from degan.runtime.baseline import Judge
+from degan.runtime.baseline import VerdictEvaluator
 from degan.storage.runs import choice, sites, verdict
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.records import Records
 from degan.storage.runs.verdict import Comparison, Verdict
 from degan.synthetic import membership
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages
 from degan.worker.setup import Setup
 from tests.degan.data.test_growth import Site, noise
@@ -162,7 +162,7 @@ def judged(home, network, test, metrics=squared, mode=FEDERATED, step=1, drawn=0
     setup = set_up(settings, model=Level, loss=rising, metrics=metrics, dataset={"train": train, "test": test})
     for _ in range(drawn):
         setup.shard.next_batch()
-    return Judge(setup.settings, 0, home, step, setup.shard).of_task(network.eval(), setup.evaluator, CPU)
+    return VerdictEvaluator(setup.settings, 0, home, step, setup.shard).of_task(network.eval(), setup.evaluator, CPU)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,11 @@ def test_the_interval_of_an_accuracy_is_the_t_interval_of_the_patients(tmp_path)
     settings = degan.settings.build(settings | {"classifier": {"name": "own"}, "mode": FEDERATED})
     setup = Setup.build(settings, 0)
 
-    found = Judge(settings, 0, tmp_path, 1, setup.shard).of_task(by_sign_of(1).eval(), setup.evaluator, CPU).overall
+    found = (
+        VerdictEvaluator(settings, 0, tmp_path, 1, setup.shard)
+        .of_task(by_sign_of(1).eval(), setup.evaluator, CPU)
+        .overall
+    )
     alone, together = ((features > 0) == labels[:, None]).T.astype(float)
     assert (found.alone, found.together) == pytest.approx((alone.mean(), together.mean()))
     assert has_interval(found, *t_interval(together - alone), tolerance=0.05)
@@ -274,7 +278,7 @@ def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(t
     settings = degan.settings.build({"name": "e", "peers": 2, "device": "cpu", "data": data, **networks})
     generator = Conditional(range(4), lambda count, random, label: torch.full((count, 1, 4, 4), 0.123))
 
-    judge = Judge(settings, 0, tmp_path, 1, Setup.build(settings, 0).shard)
+    judge = VerdictEvaluator(settings, 0, tmp_path, 1, Setup.build(settings, 0).shard)
     found = judge.of_generator(generator, UtilityEvaluator(settings)).overall
     assert (found.alone, found.together) == pytest.approx((0.2, 0.6))
     own = sorted((noise(number).flatten().tolist(), number % 4) for number in range(40) if number % 4 < 2)
@@ -291,7 +295,7 @@ def test_the_studys_mean_counts_each_site_with_the_studys_model_once():
     def site(worker, state, samples, alone, together):
         overall = Comparison(samples, alone, together, together - alone - 0.15, together - alone + 0.15)
         report = sites.SiteReport(step=9, took_part=9, verdict=Verdict(step=9, overall=overall))
-        return sites.Site(worker, f"s{worker}", state, 9, report)
+        return sites.SiteRecord(worker, f"s{worker}", state, 9, report)
 
     figures = np.array([[0.5, 0.9], [0.8, 0.6], [0.85, 0.8]])
     found = [site(worker, "finished", 10 ** (worker + 1), *pair) for worker, pair in enumerate(figures.tolist())]
@@ -378,5 +382,5 @@ def test_the_membership_test_counts_each_patient_once(tmp_path):
         "mode": {"name": "local"},
         "run": {"steps": 1, "evaluate_every": 0, "snapshot_every": 0},
     }
-    sampler = Sampler.load(degan.train(settings, out=tmp_path / "run", processes=False).folder, 0)
+    sampler = StoredGenerator.load(degan.train(settings, out=tmp_path / "run", processes=False).folder, 0)
     assert membership.measure(sampler, RealImages.load(sampler, sampler.settings.data), seed=0).pairs == 12

@@ -212,7 +212,7 @@ def set_flags(is_new, file):
     torch.backends.cuda.enable_flash_sdp(False)
     torch.use_deterministic_algorithms(True, warn_only=True)
     torch.utils.deterministic.fill_uninitialized_memory = False
-    with backend_flags.handed_on():
+    with backend_flags.passed_to_children():
         file.write_text(os.environ[backend_flags.VARIABLE])
 
 

@@ -23,7 +23,7 @@ from degan.metrics import utility
 from degan.research.privacy import noisy_sum
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import SHARES
-from degan.research.privacy.site import Site
+from degan.research.privacy.site import PrivateSite
 from degan.runtime import connect
 from degan.runtime.gate import Gate
 from degan.settings.loading import for_sites
@@ -194,7 +194,7 @@ def test_without_the_sums_nothing_tells_whether_a_patient_took_part(sites, tmp_p
 
 @pytest.mark.slow
 def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, ledger, tmp_path, monkeypatch, capsys):
-    release, mu = Site.release, mu_of(3, 1e-5)
+    release, mu = PrivateSite.release, mu_of(3, 1e-5)
 
     def after_a_crash(site, stage, state):
         if stage == 1:
@@ -202,7 +202,7 @@ def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, le
         return release(site, stage, state)
 
     with monkeypatch.context() as patch, pytest.raises(degan.RunError, match=r"privacy\.budget=3\.\d+") as raised:
-        patch.setattr(Site, "release", after_a_crash)
+        patch.setattr(PrivateSite, "release", after_a_crash)
         degan.train(experiment(sites[:1], GENERATOR), out=tmp_path / "run", processes=False)
     repeated, last = SHARES["radius"] + SHARES["feature means"], SHARES["moments"]
     (account,) = ledger.glob("*.json")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 SPARSE = "peers/codecs/sparse.py"
-REGISTER = "peers/codecs/register.py"
+REGISTER = "peers/codecs/registry.py"
 OF_SPARSE = "tests/peers/codecs/test_sparse.py::"
-OF_REGISTER = "tests/peers/codecs/test_register.py::"
+OF_REGISTER = "tests/peers/codecs/test_registry.py::"
 
 MUTANTS = (
     Mutant(

@@ -50,8 +50,8 @@ MUTANTS = (
     Mutant(
         "running statistics stay with their worker",
         CHANNEL,
-        "return Parts(mixed, states.mix(taken, own.statistics, self._statistics))",
-        "return Parts(mixed, own.statistics)",
+        "return VectorParts(mixed, states.mix(taken, own.statistics, self._statistics))",
+        "return VectorParts(mixed, own.statistics)",
         f"{TESTS}test_running_statistics_are_averaged_with_the_weights",
     ),
     Mutant(

@@ -163,7 +163,7 @@ MUTANTS = (
     Mutant(
         "a median counts runs that did not reach their end",
         "degan/reports/compare_data.py",
-        "[entry for entry in self.entries if facts.is_whole(entry.run)] or self.entries",
+        "[entry for entry in self.entries if facts.has_reached_end(entry.run)] or self.entries",
         "self.entries",
         COMPARE + "test_a_median_and_its_spread",
     ),

@@ -62,10 +62,10 @@ MUTANTS = (
     ),
     Mutant(
         "a worker that has ended is silent",
-        "peers/neighbours/sides.py",
+        "peers/neighbours/reachability.py",
         "time_s < ENDED and ",
         "",
-        "tests/peers/neighbours/test_sides.py::test_a_worker_that_has_ended_or_never_came_is_not_silent",
+        "tests/peers/neighbours/test_reachability.py::test_a_worker_that_has_ended_or_never_came_is_not_silent",
     ),
     Mutant(
         "a lease tells of workers that do not exist",

@@ -84,7 +84,7 @@ MUTANTS = (
     ),
     Mutant(
         "two samples are taken for a training and a test part",
-        "degan/data/custom/given.py",
+        "degan/data/custom/forms.py",
         "if not are_labels(first, second) and not (is_item(first) and is_item(second)):",
         "if not are_labels(first, second):",
         f"{TESTS}/test_own_forms.py::test_two_samples_are_no_pair_of_data_sets",

@@ -24,7 +24,7 @@ MUTANTS = (
     ),
     Mutant(
         "a changed password is waited for",
-        "peers/bus/redis/complaints.py",
+        "peers/bus/redis/diagnosis.py",
         "return not known.is_final",
         "return True",
         f"{OF_FAILOVERS}test_a_changed_password_is_not_waited_for",

@@ -11,14 +11,14 @@ SITES, SEATS, RELAY = (
 MUTANTS = (
     Mutant(
         "late sites begin without those that have finished",
-        "peers/session/meet.py",
+        "peers/session/rendezvous.py",
         " and self._heard.issuperset(self._finished)",
         "",
         SEATS + "test_enough_workers_do_not_begin_without_one_that_has_finished",
     ),
     Mutant(
         "one wrong worker that waits ends a right one",
-        "peers/session/meet.py",
+        "peers/session/rendezvous.py",
         "is_over = is_late and self._begin_with is None",
         "is_over = is_late",
         SEATS + "test_wrong_workers_do_not_end_a_right_one_that_waits",

@@ -77,7 +77,7 @@ MUTANTS = (
     ),
     Mutant(
         "one bad peer makes room in the norm gate for another",
-        "peers/vectors/screen.py",
+        "peers/vectors/update_filter.py",
         "others[(len(others) - 1) // 2] if others else 0.0",
         "others[len(others) // 2] if others else 0.0",
         f"{ROBUST}test_the_limit_follows_the_lower_median_of_the_others_where_that_is_larger",
@@ -91,14 +91,14 @@ MUTANTS = (
     ),
     Mutant(
         "a run without some workers goes on with those that lack its step",
-        "peers/session/meet.py",
+        "peers/session/rendezvous.py",
         "if step == newest]",
         "if step >= 0]",
         "tests/peers/session/test_seats.py::test_a_run_goes_on_from_the_newest_step_and_who_lacks_it_joins",
     ),
     Mutant(
         "a joiner takes the state of the peer that is furthest behind",
-        "peers/session/meet.py",
+        "peers/session/rendezvous.py",
         "helper = max(strangers, key=lambda peer: (strangers[peer].step, -peer))",
         "helper = min(strangers, key=lambda peer: (strangers[peer].step, -peer))",
         f"{LEASES}test_the_helper_is_the_furthest_peer",

@@ -11,7 +11,7 @@ from peers.bus.redis.bus import RedisBus
 from peers.errors import PeersError
 from peers.exchange.options import Options
 from peers.session.reader import ServerReader
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.vectors.pool import SLICE_VALUES
 from peers.wire.encode import encode_vector
 from tests.peers.session.test_reader import Notes
@@ -79,7 +79,9 @@ def reader_of_two_senders(feed):
     notes = Notes()
     notes.leases, notes.feed = lambda server: {}, feed
     chunks = list(encode_vector(make_layout(SIZE), "part", 1, Slice(0, SIZE), drawn(0, 0)))
-    notes.entries = [[Entry(sender, "a", k, True, *chunk) for sender in (1, 2) for k, chunk in enumerate(chunks, 1)]]
+    notes.entries = [
+        [StreamEntry(sender, "a", k, True, *chunk) for sender in (1, 2) for k, chunk in enumerate(chunks, 1)]
+    ]
     return ServerReader(notes, 0, notes, notes, 20.0, {1: "a", 2: "a"}, print)
 
 

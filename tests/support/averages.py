@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
-from peers.session.meet import Rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.vectors.graph import Graph
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

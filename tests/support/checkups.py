@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 
 from peers.doctor.checkup import look
 from peers.doctor.findings import Finding
-from peers.doctor.node import Visit
+from peers.doctor.node import NodeRequirements
 from peers.types import Lease
 
 LEASE_S, BEAT_S = 20.0, 5.0
 
 
-def visit(url: str, run: str = "r", **changes) -> Visit:
+def visit(url: str, run: str = "r", **changes) -> NodeRequirements:
     """A visit of one node of worker 0."""
     asked = {
         "url": url,
@@ -29,7 +29,7 @@ def visit(url: str, run: str = "r", **changes) -> Visit:
         "beat_s": BEAT_S,
         "is_dead": lambda lease: False,
     }
-    return Visit(**{**asked, **changes})
+    return NodeRequirements(**{**asked, **changes})
 
 
 def findings(url: str, run: str = "r", **changes) -> dict[str, Finding]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peers.errors import MessageError
 from peers.session.decode import Decoder
-from peers.types import Entry
+from peers.types import StreamEntry
 from peers.vectors.buffers import BufferPool
 
 
@@ -28,7 +28,7 @@ def as_read(layout, sender, entries):
     """The message that others read from the entries of one that `sender` publishes."""
     decoder = Decoder(layout, BufferPool())
     found = [
-        decoder.feed(Entry(sender, "a", number, True, header, bytes(payload)))
+        decoder.feed(StreamEntry(sender, "a", number, True, header, bytes(payload)))
         for number, (header, payload) in enumerate(entries, 1)
     ]
     return found[-1]

@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import numpy as np
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.exchange.auto import CHOICES, FIRST
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
-from peers.session.meet import Rendezvous, Start
-from peers.types import Received, Slice
+from peers.session.rendezvous import Rendezvous, Start
+from peers.types import PeerMessage, Slice
 from peers.vectors.graph import build
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import norm
@@ -92,16 +92,16 @@ def contribution(
     last_sequence: int = 0,
     extras: dict[str, float] | None = None,
     is_whole: bool = False,
-) -> Received:
+) -> PeerMessage:
     """A received part of a peer, as the decoder returns it."""
-    found = Received("part", sender, incarnation, round, part, values, {}, last_sequence, extras or {}, is_whole)
+    found = PeerMessage("part", sender, incarnation, round, part, values, {}, last_sequence, extras or {}, is_whole)
     found.norm = norm(values)
     return found
 
 
-def term(sender: int, incarnation: str, norm: float) -> Received:
+def term(sender: int, incarnation: str, norm: float) -> PeerMessage:
     """A contribution with nothing but a norm."""
-    return Received("part", sender, incarnation, 1, norm=norm)
+    return PeerMessage("part", sender, incarnation, 1, norm=norm)
 
 
 def memory_buses(workers: int) -> list[Bus]:

@@ -28,7 +28,7 @@ from multiprocessing import connection
 from pathlib import Path
 
 from degan.worker.process import fork_server as server
-from launch.local.forks import Call, Client
+from launch.local.forks import Client, WorkerCall
 
 SOCKET, OWNER = "DEGAN_TEST_FORKS", "DEGAN_TEST_FORKS_OWNER"
 START_S = 60.0
@@ -68,7 +68,9 @@ class Fork:
         name = f"{function.__module__}:{function.__qualname__}"
         words = pickle.dumps((name, arguments, sys.path, os.getcwd(), dict(os.environ)))
         self._client = Client(_connect())
-        ((self._process,),) = [self._client.ask([[Call([base64.b64encode(words).decode()], Path("/dev/stderr"))]])]
+        ((self._process,),) = [
+            self._client.ask([[WorkerCall([base64.b64encode(words).decode()], Path("/dev/stderr"))]])
+        ]
         while not self._process.pid:
             self._client.receive(START_S)
         self.pid: int = self._process.pid
@@ -92,7 +94,7 @@ class Fork:
 # --- the server -----------------------------------------------------------------------------------
 
 
-def _call(calls: Sequence[server.Call], tell: server.ReportExit) -> int:
+def _call(calls: Sequence[server.WorkerRequest], tell: server.ReportExit) -> int:
     name, arguments, sys.path[:], folder, environment = pickle.loads(base64.b64decode(calls[0].words[0]))
     os.chdir(folder)
     os.environ.clear()

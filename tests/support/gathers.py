@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from peers.rounds.rounds import Awaited
+from peers.rounds.rounds import AwaitedAnswers
 
 
 def gather(rounds, round, senders, timeout_s, add=lambda answer: None, **more):
-    """The answers of a round by sender, in worker order; `more` has further fields of `Awaited`."""
-    answers = rounds.gather(Awaited("result", round, senders, timeout_s, **more), add)
+    """The answers of a round by sender, in worker order; `more` has further fields of `AwaitedAnswers`."""
+    answers = rounds.gather(AwaitedAnswers("result", round, senders, timeout_s, **more), add)
     rounds.close_round("result", round, answers.values())
     return dict(sorted(answers.items()))

@@ -19,7 +19,7 @@ from PIL import Image
 
 import config
 from degan.data.base import Batch
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.worker import describe, loop
@@ -27,7 +27,7 @@ from degan.worker.process.origin import OWN_PROCESS
 from degan.worker.process.signals import Signals
 from degan.worker.progress import StepReport
 from degan.worker.setup import Setup
-from peers.types import Company
+from peers.types import MembershipView
 from tests.support.learner_views import unlabelled
 
 PERIODS = {"steps": 10, "log_every": 3, "evaluate_every": 4, "snapshot_every": 5, "checkpoint_every": 6}
@@ -105,7 +105,7 @@ class StandInMode:
         self.stops_after_asking = 2
         self.first, self.has_state = True, True
         self.silent_steps: tuple[int, ...] = ()
-        self.peers = Company((1, 2), (), False)
+        self.peers = MembershipView((1, 2), (), False)
 
     def begin(self, checkpoints, saved, load) -> int:
         self.begun = (list(checkpoints), saved)
@@ -147,7 +147,7 @@ class StandInMode:
     def is_stopping(self, step: int) -> bool:
         return self.stop_at is not None and step >= self.stop_at
 
-    def company(self) -> Company:
+    def company(self) -> MembershipView:
         return self.peers
 
     def is_first(self) -> bool:
@@ -169,7 +169,7 @@ class StandInSetup:
         self.settings, self.worker, self._clock = settings, worker, clock
         self.shard, self.learner, self.evaluator = StandInShard(), StandInPair(), self
         self.classes, self.counts = ("cat", "dog"), [[3, 4], [5, 6]]
-        self.found = Found(data="digits", classes=self.classes, train=(8, 10), test=(1, 2), digest="0123")
+        self.found = DatasetSummary(data="digits", classes=self.classes, train=(8, 10), test=(1, 2), digest="0123")
         self.fids: dict[int, float] = {}
         self.privacy, self.origin = None, OWN_PROCESS
         self.history, self.changes = None, ""

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from peers.errors import BusError, DuplicateError
-from peers.types import Buffer, Entry, Lease, Posted, Sought
+from peers.types import Buffer, Lease, PostedRound, RoundQuery, StreamEntry
 
 TO_ALL = -1
 
@@ -42,7 +42,7 @@ class MemoryHub:
 
 
 class MemoryBus:
-    """One worker's door to a `MemoryHub`; see `peers.bus.door.Bus`."""
+    """One worker's door to a `MemoryHub`; see `peers.bus.interface.Bus`."""
 
     def __init__(self, hub: MemoryHub, worker: int, peers: tuple[int, ...], incarnation: str):
         self.worker, self.incarnation, self.may_take_over = worker, incarnation, False
@@ -124,9 +124,9 @@ class MemoryBus:
             lease = self._hub.leases.get(peer)
             return lease[0].incarnation if lease else ""
 
-    def look(self, sought: Mapping[int, Sought], timeout_s: float, reads_on: bool = True) -> dict[int, Posted]:
+    def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
         with self._hub.changed:
-            found: dict[int, Posted] = {}
+            found: dict[int, PostedRound] = {}
             rests = self._rests
 
             def see() -> bool:
@@ -138,10 +138,10 @@ class MemoryBus:
                 raise BusError("the bus is closed")
             return found
 
-    def expect(self, sought: Mapping[int, Sought]) -> None:
+    def expect(self, sought: Mapping[int, RoundQuery]) -> None:
         pass
 
-    def fetch(self, peer: int, sought: Sought, most_bytes: int) -> Posted | None:
+    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         with self._hub.changed:
             if self._is_closed:
                 raise BusError("the bus is closed")
@@ -149,27 +149,27 @@ class MemoryBus:
         if posted is None or posted.entries is None:
             return None
         round_bytes = sum(len(entry.header) + len(entry.payload) for entry in posted.entries)
-        return posted if round_bytes <= most_bytes else Posted(posted.round, [])
+        return posted if round_bytes <= most_bytes else PostedRound(posted.round, [])
 
     def clear(self, board: str = "") -> None:
         with self._hub.changed:
             self._hub.boards.pop((self.worker, self.incarnation, board), None)
 
-    def _later(self, peer: int, sought: Sought) -> dict[int, list[tuple[bytes, bytes]]]:
+    def _later(self, peer: int, sought: RoundQuery) -> dict[int, list[tuple[bytes, bytes]]]:
         rounds = self._hub.boards.get((peer, sought.incarnation, sought.board), {})
         return {number: entries for number, entries in rounds.items() if number >= sought.low}
 
-    def _newest(self, peer: int, sought: Sought) -> Posted | None:
+    def _newest(self, peer: int, sought: RoundQuery) -> PostedRound | None:
         later = self._later(peer, sought)
         fitting = [number for number in later if sought.high is None or number <= sought.high]
         if not fitting:
-            return Posted(min(later), None) if later else None
+            return PostedRound(min(later), None) if later else None
         entries = [
-            Entry(peer, sought.incarnation, number, True, header, payload)
+            StreamEntry(peer, sought.incarnation, number, True, header, payload)
             for number, (header, payload) in enumerate(later[max(fitting)], 1)
         ]
         self.received_bytes += sum(len(entry.header) + len(entry.payload) for entry in entries)
-        return Posted(max(fitting), entries)
+        return PostedRound(max(fitting), entries)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
         with self._hub.changed:
@@ -188,9 +188,9 @@ class MemoryBus:
             stream = self._hub.streams.get((peer, incarnation, TO_ALL))
             return stream.last if stream else 0
 
-    def receive(self, server: int, timeout_s: float) -> list[Entry]:
+    def receive(self, server: int, timeout_s: float) -> list[StreamEntry]:
         with self._hub.changed:
-            found: list[Entry] = []
+            found: list[StreamEntry] = []
             rests = self._rests
 
             def look() -> bool:
@@ -203,7 +203,7 @@ class MemoryBus:
                 raise BusError("the bus is closed")
             return found
 
-    def _read(self, peer: int) -> list[Entry]:
+    def _read(self, peer: int) -> list[StreamEntry]:
         if peer not in self._cursors:
             return []
         incarnation, cursors = self._cursors[peer]
@@ -214,12 +214,12 @@ class MemoryBus:
                 if sequence > cursors[channel]:
                     contiguous = sequence == cursors[channel] + 1
                     direct = channel != TO_ALL
-                    read.append(Entry(peer, incarnation, sequence, contiguous, header, payload, direct))
+                    read.append(StreamEntry(peer, incarnation, sequence, contiguous, header, payload, direct))
                     cursors[channel] = sequence
                     self.received_bytes += len(header) + len(payload)
         return read
 
-    def read_again(self, entry: Entry) -> None:
+    def read_again(self, entry: StreamEntry) -> None:
         with self._hub.changed:
             incarnation, cursors = self._cursors.get(entry.sender, ("", {}))
             if incarnation == entry.incarnation:

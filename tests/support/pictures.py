@@ -8,7 +8,7 @@ import numpy as np
 from PIL import Image
 
 from degan.data.base import Source
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.sources import load, prepare
 from degan.settings.schema.data import Data
 
@@ -47,7 +47,7 @@ def save_dicom(path: Path, values: np.ndarray, **fields) -> Path:
     return path
 
 
-def found_in(root: Path, **settings) -> Found:
+def found_in(root: Path, **settings) -> DatasetSummary:
     return prepare(folder_of(root, **settings))
 
 
@@ -71,5 +71,5 @@ def own_source(part: str) -> Source:
     return load(Data(name="own"), 0, part)
 
 
-def own_record() -> Found:
+def own_record() -> DatasetSummary:
     return prepare(Data(name="own"))

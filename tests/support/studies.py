@@ -34,7 +34,7 @@ from launch.hosts import nodes
 from launch.status import remote
 from launch.study import finish_marks, invitation, report, study_folder
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.visitor import Sight
+from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
 from tests.support.memory_bus import MemoryBus, MemoryHub
 from tests.support.servers import free_port
@@ -116,7 +116,8 @@ class Study:
     def look(self):
         hub, slots = self.hub, range(len(self.seats))
         sights = [
-            Sight(news=hub.news.get(k, {}), report=hub.reports.get(k, {}), mark=hub.marks.get(k, b"")) for k in slots
+            NodeStatus(news=hub.news.get(k, {}), report=hub.reports.get(k, {}), mark=hub.marks.get(k, b""))
+            for k in slots
         ]
         return remote.seen(self.settings, sights)
 
@@ -164,7 +165,7 @@ class RealStudy(Study):
 
     @property
     def settings(self):
-        return study_folder.as_leader(self.file)
+        return study_folder.organiser_settings(self.file)
 
     def _start(self) -> None:
         log, kept = self.folder / "relay.log", self._kept()
@@ -213,7 +214,7 @@ class RealStudy(Study):
     def _organisers_bus(self):
         self.lives += 1
         settings, secrets = self.settings, self.folder / f"secrets{self.lives}"
-        worker = study_folder.lend_seat(self.file, settings, secrets)
+        worker = study_folder.write_reader_secrets(self.file, settings, secrets)
         security = {"folder": str(secrets), "study": settings.security.study, "inputs": settings.security.inputs}
         return self.bus(config.changed(settings, security=security), worker)
 
@@ -274,7 +275,7 @@ class Site:
     def must_wait(self) -> bool:
         """Whether others have finished, so that the site may not train."""
         with self.bus() as bus:
-            return bool(final_model.Watch(bus, self.settings)())
+            return bool(final_model.FinishWatch(bus, self.settings)())
 
     def _post(self, bus, models, gives: bool, is_taken: bool = False) -> None:
         if gives:

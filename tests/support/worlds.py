@@ -58,19 +58,19 @@ from peers.exchange.parameters import ParameterRule
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options as NeighbourOptions
 from peers.neighbours.parcels import Parcels
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Rounds
-from peers.session.meet import Rendezvous
+from peers.rounds.rounds import LeaderRounds
 from peers.session.reader import ServerReader
+from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
 from peers.session.sender import Sender
-from peers.session.states import Shelf
+from peers.session.states import JoinStates
 from peers.vectors import reduce as robust
 from peers.vectors.churn import Churn
 from peers.vectors.graph import Graph, lattice
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryBus, MemoryHub
 from tests.support.pacing import keep_in_step
@@ -83,18 +83,18 @@ CLASSES_WATCHED = (
         Checkpoints,
         Bound,
         Roster,
-        Deadline,
+        AdaptiveDeadline,
         Evaluator,
         GanPair,
-        Shelf,
+        JoinStates,
         Isolation,
         GradientRule,
         Int8,
-        Screen,
+        UpdateFilter,
         ExchangeLayout,
         Leadership,
     ),
-    *(ParameterRule, ServerReader, Rendezvous, RoundLayout, Rounds, Options, Shard, Swaps),
+    *(ParameterRule, ServerReader, Rendezvous, RoundLayout, LeaderRounds, Options, Shard, Swaps),
     *(Churn, Graph, NeighbourOptions, StateLayout),
     Parcels,
     Cores,
@@ -107,7 +107,7 @@ METHODS_WATCHED = (
         (GanPair, "reset_optimisers"),
         (SplitStep, "make_fakes"),
     ),
-    *((SplitStep, "discriminator_gradient"), (SplitStep, "feedback"), (PlainAggregator, "add"), (Rounds, "post")),
+    *((SplitStep, "discriminator_gradient"), (SplitStep, "feedback"), (PlainAggregator, "add"), (LeaderRounds, "post")),
     *(
         (Swaps, "begin"),
         (Roster, "until"),

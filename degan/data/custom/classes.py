@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch.utils.data import Subset
 
-from degan.data.custom.given import LABELS, array_of, is_one_hot
+from degan.data.custom.forms import LABELS, array_of, is_one_hot
 from degan.data.names import few
 from degan.errors import DataError, UsageError
 

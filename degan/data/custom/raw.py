@@ -27,7 +27,7 @@ from degan.data import history
 from degan.data.base import Content, Indices, Source, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
-from degan.data.custom.given import NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts, warn_of_guess
+from degan.data.custom.forms import NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts, warn_of_guess
 from degan.data.custom.patients import patients_of, shared
 from degan.data.custom.raw_parts import RawPart, as_declared, divided, items_of, labels_of, listed_classes
 from degan.data.data_set import DataSet

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from degan.data.custom.given import LABEL, LABELS, named_key
+from degan.data.custom.forms import LABEL, LABELS, named_key
 
 # A larger number is a quantity or a token ID, not a class.
 MOST_CLASSES = 100_000

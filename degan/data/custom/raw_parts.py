@@ -15,7 +15,7 @@ from degan.data.custom.classes import Label, agree, names_of
 from degan.data.custom.raw_contents import contents_of
 from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.data.declared import class_map
-from degan.data.history import Entry, History
+from degan.data.history import History, SampleRecord
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 
@@ -118,7 +118,7 @@ def divided(
             else division.of_given_parts(given, contents, data)
         )
         entries = [
-            Entry(names[place], contents[place], 0, part)
+            SampleRecord(names[place], contents[place], 0, part)
             for part in (False, True)
             for place in np.argsort(numbers, kind="stable").tolist()
             if is_test[place] is part

@@ -66,7 +66,7 @@ class ParsedSample(NamedTuple):
         if size is None and channels is None:
             return self
         if len(self.shape) != 3 or (channels and self.shape[0] not in (1, 3)):
-            raise ValueError(f"it is {in_words(self.shape)}, but data.size and data.channels apply only to images")
+            raise ValueError(f"it is {format_shape(self.shape)}, but data.size and data.channels apply only to images")
         wanted = 1 if channels == 1 else self.shape[0]
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
             pixels = pixels_of(self.values, wanted, {}, size)
@@ -131,7 +131,7 @@ def read(given: Any) -> ParsedSample:
         fix = "; open the file with PIL.Image.open" if isinstance(given, str | Path) else ""
         raise TypeError(f"a {kind} is not a tensor, array or image{fix}")
     if array.ndim not in (1, 2, 3) or not array.size:
-        shape = in_words(array.shape) or "a single value"
+        shape = format_shape(array.shape) or "a single value"
         raise ValueError(f"it is {shape}; expected a vector, or channels x height x width")
     is_last = array.ndim == 3 and _is_last(array.shape, is_tensor)
     is_image = is_last or (array.ndim == 2 and not is_tensor)
@@ -152,14 +152,16 @@ def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
     if last > 4 or min(first, middle) == 1 or (is_tensor and first <= 4):
         return False
     if is_tensor:
-        raise ValueError(f"it is {in_words(shape)}, but a tensor must have its channels first; use permute(2, 0, 1)")
+        raise ValueError(
+            f"it is {format_shape(shape)}, but a tensor must have its channels first; use permute(2, 0, 1)"
+        )
     if last == 2 or (first <= 4 and last > 1):
         raise ValueError(
-            f"it is {in_words(shape)}; expected channels x height x width, or 1, 3 or 4 channels at the end"
+            f"it is {format_shape(shape)}; expected channels x height x width, or 1, 3 or 4 channels at the end"
         )
     return True
 
 
-def in_words(shape: tuple[int, ...]) -> str:
+def format_shape(shape: tuple[int, ...]) -> str:
     """Format (3, 32, 32) as "3 x 32 x 32"."""
     return " x ".join(map(str, shape))

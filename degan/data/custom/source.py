@@ -22,13 +22,13 @@ from degan.data import history
 from degan.data.base import Content, Indices, Source, scaled, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
-from degan.data.custom.given import TESTS, check_column, datasets_of, numbers_of_parts, parted
+from degan.data.custom.forms import TESTS, check_column, datasets_of, numbers_of_parts, split_item
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, ParsedSample, common, in_words, read
+from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, ParsedSample, common, format_shape, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
-from degan.data.history import Entry, History
+from degan.data.history import History, SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE, Ranges, Scale, pixels_of
 from degan.errors import DataError, UsageError
@@ -39,8 +39,8 @@ from degan.utils.paths import expand
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
-_GIVEN: weakref.WeakKeyDictionary[user_code.Maker, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
-_READINGS: weakref.WeakKeyDictionary[user_code.Maker, dict[str, DataSet]]
+_GIVEN: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
+_READINGS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
 _GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
@@ -58,7 +58,7 @@ def own_data(data: Data) -> DataSet:
     return readings[key]
 
 
-def _made(make: user_code.Maker, data: Data) -> DataSet:
+def _made(make: user_code.DatasetFactory, data: Data) -> DataSet:
     root = None if data.folder is None else expand(data.folder, "data.root")
     given_root = None if root is None or make.root is None else str(root)
     given = _GIVEN.setdefault(make, {})
@@ -132,7 +132,7 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
     stored = history.first_release(data)
     with contextlib.suppress(UsageError, ValueError):
         items = raw.first_items(parts, 2)
-        label_of(parted(items[0], data.label_column)[1])
+        label_of(split_item(items[0], data.label_column)[1])
         is_raw = float_labels.is_usable(lambda: user_code.call("dataset", default_collate, items))
         if is_raw and stored is None:
             return None
@@ -165,8 +165,8 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
-            f"your dataset's test samples are {in_words(test.shape)}, but the training samples are "
-            f"{in_words(train.shape)}; give all samples the same shape"
+            f"your dataset's test samples are {format_shape(test.shape)}, but the training samples are "
+            f"{format_shape(train.shape)}; give all samples the same shape"
         )
 
     shape = (data.channels, *shape[1:]) if data.channels else shape
@@ -224,7 +224,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
     contents = [*train.contents, *test.contents]
     is_test = [False] * len(train.contents) + [True] * len(test.contents)
-    entries = list(map(Entry, contents, contents, np.concatenate(labels).tolist(), is_test))
+    entries = list(map(SampleRecord, contents, contents, np.concatenate(labels).tolist(), is_test))
     digest = sha256_of(labels)[:DIGEST_DIGITS]
     now = History(
         digests=(digest,),
@@ -330,7 +330,7 @@ class _Items:
         """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
-            given, label = parted(item, self.label_column)
+            given, label = split_item(item, self.label_column)
             sample = read(given).fitted(self.size, self.channels)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
             raise _refusal(number, f"cannot be used: {' '.join(str(error).split())}") from None
@@ -455,7 +455,8 @@ def _shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[
     if shape is None:
         raise _refusal(
             number,
-            f"is {in_words(sample.shape)}, but the first one is {in_words(before)}; give all samples the same shape",
+            f"is {format_shape(sample.shape)}, but the first one is {format_shape(before)}; "
+            "give all samples the same shape",
         )
     return shape
 

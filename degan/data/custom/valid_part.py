@@ -13,7 +13,7 @@ import numpy as np
 from torch.utils._pytree import tree_leaves
 
 from degan import user_code
-from degan.data.custom.given import TESTS, array_of, by_parts
+from degan.data.custom.forms import TESTS, array_of, by_parts
 from degan.errors import UsageError
 
 NAMES = "valid", "val", "validation"

@@ -29,11 +29,11 @@ from degan.data.base import sha256_of
 from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, nifti
 from degan.data.folder.reading import ACQUIRED, Reading
-from degan.data.folder.tree import DICOM, NIFTI, PILLOW, File
+from degan.data.folder.tree import DICOM, NIFTI, PILLOW, ImageFile
 from degan.data.names import reason_of, shown
 from degan.data.pixels import WIDE, kind_of
 from degan.errors import CacheError, DataError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
@@ -61,11 +61,11 @@ class ValueRange(msgspec.Struct, frozen=True, array_like=True):
     is_constant: bool
 
 
-class Facts(msgspec.Struct, frozen=True, array_like=True):
+class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of one image file.
 
     Attributes:
-        marks: the file's `File.marks` when it was scanned.
+        marks: the file's `ImageFile.marks` when it was scanned.
         digest: 16 hex digits over samples of its bytes (`sampled`).
         kind: the kind of its values (`degan.data.pixels.kind_of`).
         size: (width, height) as stored; for DICOM and NIfTI, as displayed.
@@ -101,7 +101,7 @@ class _Request(NamedTuple):
 
 
 # By normalised path.
-_Known = dict[bytes, Facts]
+_Known = dict[bytes, ImageMetadata]
 
 
 class Checker:
@@ -111,14 +111,14 @@ class Checker:
         files: all images of the folder; the cache keeps their metadata.
     """
 
-    def __init__(self, root: Path, files: Sequence[File], reading: Reading) -> None:
+    def __init__(self, root: Path, files: Sequence[ImageFile], reading: Reading) -> None:
         self._root = root
         self._files = files
         self._reading = reading
         self._cache = _cache_file(root, reading)
         self._known = _read(self._cache)
 
-    def check(self, files: Sequence[File], test: Sequence[File] = ()) -> dict[File, Facts]:
+    def check(self, files: Sequence[ImageFile], test: Sequence[ImageFile] = ()) -> dict[ImageFile, ImageMetadata]:
         """Return the metadata of these images, in order. Those in `test` are fully decoded.
 
         Raises:
@@ -137,7 +137,7 @@ class Checker:
                 raise _refusal(self._root, errors, len(files))
         return {file: known[file.key] for file in files}
 
-    def knows(self, file: File) -> bool:
+    def knows(self, file: ImageFile) -> bool:
         """Whether a file has been read without an error."""
         return not _new([file], set(), self._known)
 
@@ -167,7 +167,7 @@ def sampled(stream: BinaryIO) -> tuple[str, bytes]:
     return digest.hexdigest()[:16], content + end
 
 
-def facts_of(path: Path, file: File, reading: Reading) -> Facts:
+def read_metadata(path: Path, file: ImageFile, reading: Reading) -> ImageMetadata:
     """Return the metadata of one file, bypassing the cache. The decoders may raise any exception."""
     return _scan_file(path, file, _Request(reading, must_decode=False))
 
@@ -188,24 +188,24 @@ def unreadable(path: Path, error: Exception) -> DataError:
 # --- scanning -----------------------------------------------------------------------------------
 
 
-def _new(files: Sequence[File], tested: set[bytes], known: _Known) -> list[File]:
+def _new(files: Sequence[ImageFile], tested: set[bytes], known: _Known) -> list[ImageFile]:
     """Return the files that the cache does not cover. Those in `tested` must have been decoded."""
 
-    def is_known(file: File, facts: Facts | None) -> bool:
+    def is_known(file: ImageFile, facts: ImageMetadata | None) -> bool:
         return facts is not None and facts.marks == file.marks and (file.key not in tested or facts.values is not None)
 
     return [file for file in files if not is_known(file, known.get(file.key))]
 
 
 def _scan_files(
-    root: Path, files: list[File], tested: set[bytes], known: _Known, reading: Reading
-) -> list[tuple[File, Exception]]:
+    root: Path, files: list[ImageFile], tested: set[bytes], known: _Known, reading: Reading
+) -> list[tuple[ImageFile, Exception]]:
     """Add the files' metadata to `known`, and return the unreadable files with their errors, sorted."""
     if files:
         log.info("checking %s images in %s", f"{len(files):,}", shown(root))
     errors = []
 
-    def scan(some: list[File]) -> None:
+    def scan(some: list[ImageFile]) -> None:
         for file in some:
             try:
                 known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in tested))
@@ -220,7 +220,7 @@ def _scan_files(
     return sorted(errors, key=lambda each: each[0].key)
 
 
-def _scan_file(path: Path, file: File, request: _Request) -> Facts:
+def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
     reading, must_decode = request
     with open(path, "rb") as stream:
         digest, content = sampled(stream)
@@ -239,10 +239,10 @@ def _scan_file(path: Path, file: File, request: _Request) -> Facts:
             is_cut = end is None or not content.rstrip(b"\0").endswith(end)
             values = _decoded(image) if must_decode or is_cut or kind in WIDE else None
         pixels = _of_small_image(stream) if file.size <= _WHOLE_BYTES else ""
-    return Facts(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
+    return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
-def _scan_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, reading: Reading) -> Facts:
+def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: bool, reading: Reading) -> ImageMetadata:
     header = dicom.header(stream, reading)
     values = None
     if header.frames and (must_decode or not header.is_complete or header.kind in WIDE):
@@ -254,7 +254,7 @@ def _scan_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, re
         if len(extrema) < header.frames:
             raise ValueError(f"it has only {len(extrema)} of its {header.frames} frames")
         values = ValueRange(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
-    facts = Facts(file.marks, digest, header.kind, header.size, False, values, header.frames)
+    facts = ImageMetadata(file.marks, digest, header.kind, header.size, False, values, header.frames)
     return msgspec.structs.replace(
         facts,
         identifiers=header.identifiers,
@@ -267,13 +267,13 @@ def _scan_dicom(stream: BinaryIO, file: File, digest: str, must_decode: bool, re
     )
 
 
-def _scan_nifti(path: Path, file: File, digest: str, reading: Reading) -> Facts:
+def _scan_nifti(path: Path, file: ImageFile, digest: str, reading: Reading) -> ImageMetadata:
     slices, kind, is_series, view, image_type, is_revised = nifti.read(path, reading)
     blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
     values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
     size = view.size(slices.shape[2], slices.shape[1])
     planes = (view.plane,) if view.plane else ()
-    facts = Facts(file.marks, digest, kind, size, is_series, values, len(slices), blank)
+    facts = ImageMetadata(file.marks, digest, kind, size, is_series, values, len(slices), blank)
     pixels = "" if values.is_constant else sha256_of([slices])[:16]
     return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
 
@@ -314,7 +314,7 @@ def _decoded(image: Image.Image) -> ValueRange:
     return ValueRange(float(min(lows)), float(max(highs)), is_constant=lows == highs)
 
 
-def _refusal(root: Path, errors: list[tuple[File, Exception]], count: int) -> DataError:
+def _refusal(root: Path, errors: list[tuple[ImageFile, Exception]], count: int) -> DataError:
     first, error = errors[0]
     if len(errors) == 1 or isinstance(error, DataError):
         return unreadable(root / first.path, error)
@@ -365,13 +365,13 @@ def _read(cache: Path | None) -> _Known:
         return {}
 
 
-def _write(cache: Path | None, files: Sequence[File], known: _Known) -> None:
+def _write(cache: Path | None, files: Sequence[ImageFile], known: _Known) -> None:
     """Cache the metadata of the files that exist and were not modified just now."""
     if cache is None:
         return
     newest = time.time_ns() - _FRESH_NS
     kept = {file.key: known[file.key] for file in files if file.key in known and file.mtime_ns < newest}
     try:
-        write_whole(cache, msgspec.msgpack.encode(kept))
+        write_atomically(cache, msgspec.msgpack.encode(kept))
     except OSError as error:
         log.info("cannot write %s (%s); continuing without the cache", cache, error.strerror or error)

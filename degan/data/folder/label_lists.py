@@ -24,7 +24,7 @@ from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
 from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES, role
 from degan.data.folder.tables import LabelTable
-from degan.data.folder.tree import File, Folder, stem_of
+from degan.data.folder.tree import Folder, ImageFile, stem_of
 from degan.data.guesses import Guesses, line
 from degan.data.names import normal, shown
 from degan.errors import DataError, UsageError
@@ -397,7 +397,7 @@ class NameIndex:
 
 def by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
     """Group the labelled images below a folder into one folder per label."""
-    files: dict[str, list[File]] = {}
+    files: dict[str, list[ImageFile]] = {}
     for file in folder.all_images() if labels else ():
         if file.path in labels:
             files.setdefault(labels[file.path], []).append(file)

@@ -23,7 +23,7 @@ from degan.data.folder import first_release, masks
 from degan.data.folder.first_release import FirstLists
 from degan.data.folder.label_lists import ALL, LabelLists, Lists
 from degan.data.folder.released_rules import BETWEEN_WORDS, TESTS, TRAINS, WORDS, roles
-from degan.data.folder.tree import File, Folder, names_a_file
+from degan.data.folder.tree import Folder, ImageFile, names_a_file
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, normal, shown
@@ -84,7 +84,7 @@ class FolderLayout:
             names |= {path: each[min(depth, len(each) - 1)] for path, each in zip(paths, folders, strict=True) if each}
         return names
 
-    def folder_of(self, file: File) -> str:
+    def folder_of(self, file: ImageFile) -> str:
         """Return the name of an image's sub-folder within its class; "" if it is directly in the class folder."""
         return self._subfolders.get(file.path, "")
 

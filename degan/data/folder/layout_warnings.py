@@ -7,11 +7,11 @@ import re
 from collections.abc import Iterator
 
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
-from degan.data.folder.check import Facts
+from degan.data.folder.check import ImageMetadata
 from degan.data.folder.label_lists import ALL, MISSING, PIECE
 from degan.data.folder.layout import OTHERS, FolderLayout
 from degan.data.folder.parts import AssignedSamples
-from degan.data.folder.tree import File, Folder
+from degan.data.folder.tree import Folder, ImageFile
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.data.pixels import WIDE, Scale, scale_of
@@ -90,7 +90,7 @@ def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Ite
             )
 
 
-def of_files(files: dict[File, Facts], scales: dict[str, Scale]) -> Iterator[str]:
+def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
     """The warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
     if again := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:

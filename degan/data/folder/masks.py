@@ -16,7 +16,7 @@ from PIL import Image
 from degan.data.dataset_summary import MASK, LeftOut
 from degan.data.folder import dicom, nifti, patterns, released_rules
 from degan.data.folder.reading import Reading
-from degan.data.folder.tree import DICOM, PILLOW, File, Folder
+from degan.data.folder.tree import DICOM, PILLOW, Folder, ImageFile
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, shown
@@ -45,7 +45,7 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     tree.remove(set(masks))
 
 
-def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[File]:
+def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[ImageFile]:
     is_flat = functools.partial(_is_flat, tree.root, defaultdict(list) if rules == Rules.CURRENT else None)
     declared = {*data.class_names, *map(str, data.label_map)}
     found = {file.path: file for file in released_rules.masks(tree, declared, is_flat)}
@@ -70,7 +70,7 @@ def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[F
     return [found[path] for path in paths]
 
 
-def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: File) -> bool | None:
+def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageFile) -> bool | None:
     """Whether an image has only a few distinct values; None if it is unreadable, which `check` reports.
 
     Args:
@@ -86,13 +86,13 @@ def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: File) 
     return answers[-1]
 
 
-def _is_ordinary(root: Path, file: File) -> bool:
+def _is_ordinary(root: Path, file: ImageFile) -> bool:
     """Whether an image has too many values to be a mask."""
     counts = _counts(root, file)
     return counts is not None and bool(np.sort(counts)[-_MOST_VALUES:].sum() < _LEAST_SHARE * counts.sum())
 
 
-def _counts(root: Path, file: File) -> np.ndarray | None:
+def _counts(root: Path, file: ImageFile) -> np.ndarray | None:
     """Count the pixels of each value or colour in an image or volume; None if it is unreadable."""
     path = root / file.path
     try:

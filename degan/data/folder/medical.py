@@ -12,10 +12,10 @@ from PIL import Image
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE
 from degan.data.folder import dicom, nifti
-from degan.data.folder.check import Facts
+from degan.data.folder.check import ImageMetadata
 from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
 from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
-from degan.data.folder.tree import DICOM, PILLOW, File
+from degan.data.folder.tree import DICOM, PILLOW, ImageFile
 from degan.data.names import shown
 from degan.data.pixels import CT, HOUNSFIELD, WIDE, Scale, pixels_of
 from degan.errors import DataError
@@ -32,7 +32,7 @@ OTHER_PLANE = "image of another plane than data.plane"
 
 
 def select(
-    labelled: LabelledFiles, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
 ) -> LabelledFiles:
     """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
 
@@ -68,7 +68,7 @@ def select(
 
 
 def select_valid(
-    labelled: LabelledFiles, facts: Mapping[File, Facts], data: Data, reading: Reading, left_out: LeftOut
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
 ) -> LabelledFiles:
     """Like `select`, for the validation part. Call it afterwards, so that it cannot affect the other parts.
 
@@ -81,7 +81,7 @@ def select_valid(
     return labelled._replace(valid=_without(labelled.valid, _reasons(images, _extras(images, data), data), left_out))
 
 
-def ct_scale(files: Mapping[File, Facts], data: Data, reading: Reading) -> dict[str, Scale]:
+def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> dict[str, Scale]:
     """Return the common scale of all CT in DICOM, unless `data.window` sets it.
 
     This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
@@ -93,7 +93,7 @@ def ct_scale(files: Mapping[File, Facts], data: Data, reading: Reading) -> dict[
     return {CT: HOUNSFIELD if len(windows) > 1 or isinstance(data.split, Own) else Scale(*windows.pop())}
 
 
-def revision(files: Mapping[File, Facts], data: Data, reading: Reading) -> bytes:
+def revision(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
     """Return what the reading rules add to the data's digest; nothing if version 1 gives the same samples."""
     scale = ct_scale(files, data, reading).get(CT)
     is_rescaled = scale and any(facts.window and Scale(*facts.window) != scale for facts in files.values())
@@ -101,7 +101,7 @@ def revision(files: Mapping[File, Facts], data: Data, reading: Reading) -> bytes
     return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
 
 
-def of_ranges(files: Mapping[File, Facts], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
+def of_ranges(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
     """The warnings about ranges that `data.window` should replace."""
     if data.window:
         return
@@ -139,25 +139,29 @@ def decode(
     return [pixels_of(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
 
 
-def _images(records: Sequence[ImageRecord], facts: Mapping[File, Facts]) -> dict[File, Facts | None]:
+def _images(
+    records: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata]
+) -> dict[ImageFile, ImageMetadata | None]:
     """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
     known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in records}
     return {file: each for file, each in known.items() if each is None or each.frames}
 
 
-def _reasons(images: Mapping[File, Facts | None], extras: Mapping[File, str], data: Data) -> dict[File, str]:
+def _reasons(
+    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data
+) -> dict[ImageFile, str]:
     elsewhere = [file for file, facts in images.items() if data.plane and facts and set(facts.planes) - {data.plane}]
     return dict.fromkeys(elsewhere, OTHER_PLANE) | {file: REASONS[its_type] for file, its_type in extras.items()}
 
 
-def _without(records: Sequence[ImageRecord], reasons: Mapping[File, str], left_out: LeftOut) -> list[ImageRecord]:
+def _without(records: Sequence[ImageRecord], reasons: Mapping[ImageFile, str], left_out: LeftOut) -> list[ImageRecord]:
     for one in records:
         if one.file in reasons:
             left_out.add(reasons[one.file], one.file.path)
     return [one for one in records if one.file not in reasons]
 
 
-def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
+def _extras(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dict[ImageFile, str]:
     """Return the image type of each file that is not a sample."""
     types = {file: facts.image_type if facts else ACQUIRED for file, facts in images.items()}
     present = set(types.values())
@@ -175,13 +179,16 @@ def _extras(images: Mapping[File, Facts | None], data: Data) -> dict[File, str]:
     return extras
 
 
-def _whose(facts: Facts) -> list[str]:
+def _whose(facts: ImageMetadata) -> list[str]:
     """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
     return list(filter(None, facts.identifiers[:2])) or [""] * bool(facts.identifiers)
 
 
 def _of_types(
-    samples: Mapping[File, Facts], extras: Mapping[File, str], facts: Mapping[File, Facts], data: Data
+    samples: Mapping[ImageFile, ImageMetadata],
+    extras: Mapping[ImageFile, str],
+    facts: Mapping[ImageFile, ImageMetadata],
+    data: Data,
 ) -> Iterator[str]:
     """Warn if selecting by image type may be wrong: a patient loses all images, or auxiliary images are samples."""
     patients = {who for known in samples.values() for who in _whose(known)}
@@ -202,7 +209,7 @@ def _of_types(
             )
 
 
-def _of_planes(samples: Mapping[File, Facts], data: Data) -> Iterator[str]:
+def _of_planes(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
     planes = Counter(plane for facts in samples.values() for plane in facts.planes)
     if len(planes) > 1:
         counts = ", ".join(f"{count:,} {plane}" for plane, count in planes.most_common())
@@ -211,7 +218,7 @@ def _of_planes(samples: Mapping[File, Facts], data: Data) -> Iterator[str]:
         yield UNUSED_PLANE
 
 
-def _of_first_rules(extras: Mapping[File, str], data: Data) -> Iterator[str]:
+def _of_first_rules(extras: Mapping[ImageFile, str], data: Data) -> Iterator[str]:
     why = "this run reads its data by the rules of its first start"
     if extras:
         counts = ", ".join(f"{count:,} {REASONS[each]}" for each, count in Counter(extras.values()).items())

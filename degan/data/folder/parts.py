@@ -16,10 +16,10 @@ from typing import NamedTuple
 from degan.data import overlap
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_among, class_map
-from degan.data.folder.check import Facts
+from degan.data.folder.check import ImageMetadata
 from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import Patients
-from degan.data.folder.tree import File
+from degan.data.folder.tree import ImageFile
 from degan.data.history import History, Matches, Rules, hashed, match
 from degan.data.holdout import hold_out, independently
 from degan.data.names import normal, shown
@@ -37,7 +37,7 @@ _LEAST_AT_A_SITE = 2
 class ImageRecord(NamedTuple):
     """A sample: its file, its normalised path relative to its class folder, its label, and its frame or slice."""
 
-    file: File
+    file: ImageFile
     name: bytes
     label: int
     frame: int = 0
@@ -198,7 +198,7 @@ class Divider:
     is_resumed: bool
     inherited: frozenset[str]
 
-    def divide(self, facts: Mapping[File, Facts], left_out: LeftOut) -> AssignedSamples:
+    def divide(self, facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut) -> AssignedSamples:
         """Split the samples into the training and test parts.
 
         Args:
@@ -237,7 +237,11 @@ class Divider:
         return parts
 
     def validation_part(
-        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], parts: AssignedSamples, left_out: LeftOut
+        self,
+        files: Sequence[ImageRecord],
+        facts: Mapping[ImageFile, ImageMetadata],
+        parts: AssignedSamples,
+        left_out: LeftOut,
     ) -> AssignedSamples:
         """Return the frames of the data's own validation part, none of which is marked as a test sample."""
         valid = self._undivided(files, facts, left_out)
@@ -272,7 +276,7 @@ class Divider:
         return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
 
     def _undivided(
-        self, files: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut
+        self, files: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
     ) -> AssignedSamples:
         records = _frames(files, facts, left_out)
         contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in records]
@@ -330,12 +334,14 @@ class Divider:
             parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
-def content_of(record: ImageRecord, facts: Mapping[File, Facts]) -> str:
+def content_of(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
     """A digest of a sample's content."""
     return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 
-def _frames(records: Sequence[ImageRecord], facts: Mapping[File, Facts], left_out: LeftOut) -> list[ImageRecord]:
+def _frames(
+    records: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
+) -> list[ImageRecord]:
     """Expand each file into one sample per frame or slice."""
     frames = []
     for record in records:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from degan.data.folder import dicom, nifti, released_rules, tables
-from degan.data.folder.check import Facts
+from degan.data.folder.check import ImageMetadata
 from degan.data.folder.label_lists import ListColumn, named_use
 from degan.data.folder.layout import FolderLayout, as_one_class
-from degan.data.folder.tree import File
+from degan.data.folder.tree import ImageFile
 from degan.data.guesses import LEAST_PATIENTS, Guesses, line, name_repeating
 from degan.data.history import Rules
 from degan.data.names import few, shown
@@ -24,7 +24,10 @@ _HASHES_OF_NO_ID = {dicom.identifier(spell(word)) for word in _NO_ID for spell i
 
 
 def with_folders(
-    layout: FolderLayout, data: Data, scan: Callable[[list[File]], Mapping[File, Facts]], guesses: Guesses
+    layout: FolderLayout,
+    data: Data,
+    scan: Callable[[list[ImageFile]], Mapping[ImageFile, ImageMetadata]],
+    guesses: Guesses,
 ) -> FolderLayout:
     """Merge the layout into one class if its folders are patients; otherwise return it unchanged.
 
@@ -64,9 +67,9 @@ class Patients:
 
     def __init__(
         self,
-        labels: Mapping[File, int],
+        labels: Mapping[ImageFile, int],
         layout: FolderLayout,
-        facts: Mapping[File, Facts],
+        facts: Mapping[ImageFile, ImageMetadata],
         data: Data,
         guesses: Guesses,
     ) -> None:
@@ -101,7 +104,7 @@ class Patients:
             values = {title: [of_file.get(file.path, "") for file in labels] for title, of_file in columns.items()}
             name_repeating(values, list(labels.values()), guesses)
 
-    def of(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
+    def of(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
         """The patient of each file; "" where nothing names one."""
         if self._layout.is_first_release or self._group_by == NONE:
             return [""] * len(files)
@@ -109,7 +112,7 @@ class Patients:
             return list(map(self._layout.folder_of, files))
         return [self._listed.get(file.path) or self._in_file(file, facts) for file in files]
 
-    def named(self, files: Sequence[File], facts: Mapping[File, Facts]) -> list[str]:
+    def named(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
         """Return the patients from a standard column or PatientID, which a different `data.group_by` may split."""
         listed = self._listed if self._group_by in (FOLDER, NONE) else {}
         ids = [
@@ -119,7 +122,7 @@ class Patients:
         real = set(ids).difference([""], _NO_ID, _HASHES_OF_NO_ID)
         return [one if one in real and len(real) > 1 else "" for one in ids]
 
-    def _in_file(self, file: File, facts: Mapping[File, Facts]) -> str:
+    def _in_file(self, file: ImageFile, facts: Mapping[ImageFile, ImageMetadata]) -> str:
         if self._field is not None and file in facts and (identifiers := facts[file].identifiers):
             # An anonymiser may blank the patient ID but keep the study and series IDs.
             return next((one for one in identifiers[self._field :] if one not in self._empty), "")

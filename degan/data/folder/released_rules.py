@@ -17,9 +17,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from degan.data.folder import dicom, nifti
-from degan.data.folder.check import Facts
+from degan.data.folder.check import ImageMetadata
 from degan.data.folder.tables import LabelTable, plain
-from degan.data.folder.tree import DICOM, File, Folder, names_a_file, stem_of
+from degan.data.folder.tree import DICOM, Folder, ImageFile, names_a_file, stem_of
 from degan.data.names import shown
 
 # --- parts ----------------------------------------------------------------------------------------
@@ -86,7 +86,7 @@ HINT = re.compile(r"mask|segm|label|anno|truth|trimap|manual|lesion|target|(?<![
 _LOOKED_AT = 3
 
 
-def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], bool | None]) -> Iterator[File]:
+def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[ImageFile], bool | None]) -> Iterator[ImageFile]:
     """Yield the masks below a folder.
 
         3.png, 3_mask.png           also mask_3.png, 3_mask_1.png, 3-seg.png, 3_gt.png; 3_t1.nii.gz, 3_seg.nii.gz
@@ -115,7 +115,7 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
                 yield from inner.all_images()
                 folders.remove(inner)
 
-    def are_masks(hinted: list[File], images: list[File]) -> bool:
+    def are_masks(hinted: list[ImageFile], images: list[ImageFile]) -> bool:
         kinds = ((hinted, True), (images, False))
         return bool(hinted and images) and all(is_flat(file) is flat for some, flat in kinds for file in spread(some))
 
@@ -136,25 +136,25 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[File], boo
         yield from masks(inner, labels, is_flat)
 
 
-def spread(files: list[File]) -> list[File]:
+def spread(files: list[ImageFile]) -> list[ImageFile]:
     """Return a few evenly spaced files as representatives of all."""
     return files[:: -(-len(files) // _LOOKED_AT)]
 
 
-def _stem(file: File) -> str:
+def _stem(file: ImageFile) -> str:
     return stem_of(file.path.rpartition("/")[2]).casefold()
 
 
-def _is_named_mask(file: File) -> bool:
+def _is_named_mask(file: ImageFile) -> bool:
     return _WORD_FOR_MASK.search(_stem(file)) is not None
 
 
-def _core(mask: File) -> str:
+def _core(mask: ImageFile) -> str:
     """The name of a mask without its word for a mask."""
     return _WORD_FOR_MASK.sub("", _stem(mask)).strip("_-. ")
 
 
-def _names(image: File) -> tuple[str, str]:
+def _names(image: ImageFile) -> tuple[str, str]:
     """The name of an image, and the same without its word for an image."""
     return _stem(image), _WORD_FOR_IMAGE.sub("", _stem(image)).strip("_-. ")
 
@@ -265,7 +265,9 @@ def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     )
 
 
-def are_patients(folders: Sequence[Folder], scan: Callable[[list[File]], Mapping[File, Facts]]) -> bool:
+def are_patients(
+    folders: Sequence[Folder], scan: Callable[[list[ImageFile]], Mapping[ImageFile, ImageMetadata]]
+) -> bool:
     """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
     if all(nifti.subject(file.path) == one.name for one in folders for file in one.all_images()):
         return True

@@ -20,12 +20,12 @@ from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
 from degan.data.folder import layout, layout_warnings, medical, patients
-from degan.data.folder.check import Checker, Facts, unreadable
+from degan.data.folder.check import Checker, ImageMetadata, unreadable
 from degan.data.folder.parts import AssignedSamples, Divider, ImageRecord, LabelledFiles, content_of, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
-from degan.data.folder.tree import PILLOW, File, read_tree
+from degan.data.folder.tree import PILLOW, ImageFile, read_tree
 from degan.data.guesses import Guesses
-from degan.data.history import Entry, History, Rules
+from degan.data.history import History, Rules, SampleRecord
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode
 from degan.errors import DataError, UsageError
@@ -79,7 +79,7 @@ def folder(data: Data) -> DataSet:
 
 def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
     """Reconstruct the history of a first-release run, which kept none, from the files that reproduce its digest."""
-    candidates: list[Callable[[File], bool]] = [
+    candidates: list[Callable[[ImageFile], bool]] = [
         lambda file: True,
         lambda file: file.ctime_ns <= started_ns,
         lambda file: file.mtime_ns <= started_ns,
@@ -102,7 +102,7 @@ def _read(
     data: Data,
     before: History | None,
     rules: Rules,
-    was_there: Callable[[File], bool] | None = None,
+    was_there: Callable[[ImageFile], bool] | None = None,
     version: int = LATEST,
     ancestor: History | None = None,
 ) -> DataSet:
@@ -227,7 +227,7 @@ def _read(
 
 
 def _valid_source(
-    valid: AssignedSamples, files: dict[File, Facts], common: _FolderProperties, image_size: int
+    valid: AssignedSamples, files: dict[ImageFile, ImageMetadata], common: _FolderProperties, image_size: int
 ) -> FolderSource | None:
     """Build the validation source. Raises DataError if the training images give no scale for its values."""
     if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
@@ -262,7 +262,7 @@ def _history(parts: AssignedSamples, common: _FolderProperties, rules: Rules, in
         channels=common.channels,
         scales=common.scales,
         entries=[
-            Entry(history.hashed(record.key), content, record.label, is_test)
+            SampleRecord(history.hashed(record.key), content, record.label, is_test)
             for record, content, is_test in zip(parts.records, parts.contents, parts.is_test, strict=True)
         ],
         is_first_release=rules <= Rules.FIRST_LISTS,
@@ -365,7 +365,7 @@ def decode_file(
     return medical.decode(path, reader, frames, sample_shape, scales, reading)
 
 
-def _content(records: Sequence[ImageRecord], classes: Sequence[str], files: dict[File, Facts]) -> bytes:
+def _content(records: Sequence[ImageRecord], classes: Sequence[str], files: dict[ImageFile, ImageMetadata]) -> bytes:
     """Return the input of the digest: each image's class, name, size and sampled bytes."""
     return b"".join(
         b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_of(one, files).encode())
@@ -373,7 +373,7 @@ def _content(records: Sequence[ImageRecord], classes: Sequence[str], files: dict
     )
 
 
-def _scales(files: dict[File, Facts], data: Data, is_site: bool) -> dict[str, Scale]:
+def _scales(files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:
     ranges = Ranges()
     for facts in files.values():
         if facts.values:
@@ -384,7 +384,7 @@ def _scales(files: dict[File, Facts], data: Data, is_site: bool) -> dict[str, Sc
     return scales
 
 
-def _values(files: dict[File, Facts], scales: dict[str, Scale]) -> str:
+def _values(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> str:
     """Describe how the values are scaled, with counts if the data mixes kinds."""
     rules = {OWN_RANGE: f"{OWN_RANGE}, the window or the range of each file becomes -1 to 1"}
     rules |= {kind: scale.rule(kind, "images") for kind, scale in scales.items()}

@@ -41,7 +41,7 @@ _ORDINARY = re.compile(
 )
 
 
-class File(NamedTuple):
+class ImageFile(NamedTuple):
     """An image file: its path relative to the root, that path normalised, and its stat fields."""
 
     path: str
@@ -80,7 +80,7 @@ class Folder:
     root: Path
     path: str
     name: str
-    files: list[File] = field(default_factory=list)
+    files: list[ImageFile] = field(default_factory=list)
     folders: list[Folder] = field(default_factory=list)
     broken: list[str] = field(default_factory=list)
     lists: list[str] = field(default_factory=list)
@@ -103,11 +103,11 @@ class Folder:
         """The sub-folders that contain images."""
         return [folder for folder in self.folders if folder.has_images]
 
-    def all_images(self) -> list[File]:
+    def all_images(self) -> list[ImageFile]:
         """Return all images in and below this folder."""
         return [file for folder in self.walk() for file in folder.files]
 
-    def remove(self, files: Collection[File]) -> None:
+    def remove(self, files: Collection[ImageFile]) -> None:
         """Remove these images recursively, along with the folders that become empty."""
         self.files = [file for file in self.files if file not in files]
         filled = self.filled
@@ -181,7 +181,7 @@ def read_tree(
     return folder
 
 
-def file_at(path: Path) -> File | None:
+def file_at(path: Path) -> ImageFile | None:
     """Describe a single file; None if it is not an image. Raises DataError or OSError if it is unreadable."""
     reader = _reader(path)
     return None if reader is None else _file(path.name, path.stat(), reader)
@@ -228,9 +228,9 @@ def _status(entry: os.DirEntry[str]) -> os.stat_result | None:
         raise _denied(entry.path, error, "read") from None
 
 
-def _file(path: str, status: os.stat_result, reader: str) -> File:
+def _file(path: str, status: os.stat_result, reader: str) -> ImageFile:
     times = status.st_mtime_ns, status.st_ctime_ns
-    return File(path, normal(path), status.st_size, *times, status.st_dev, status.st_ino, reader)
+    return ImageFile(path, normal(path), status.st_size, *times, status.st_dev, status.st_ino, reader)
 
 
 def _reader(entry: os.DirEntry[str] | Path) -> str | None:

@@ -9,7 +9,7 @@ from degan.reports.blocks import Block, Cell, Figure, Grid, Heading, Row, Table
 from degan.reports.matrix import Matrix, by_place
 from degan.reports.text import DASH, count, finite, or_dash, pretty, short
 from degan.storage.runs import attacks, facts
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 from degan.storage.runs.folder import Run
 
 
@@ -18,11 +18,11 @@ def section(run: Run) -> list[Block]:
     if not run.attacks:
         return []
     whole = [finding for finding in run.attacks if finding.is_whole]
-    rows: dict[tuple[str, str], dict[str, Finding]] = {}
+    rows: dict[tuple[str, str], dict[str, AttackFinding]] = {}
     for finding in whole:
         if finding.measure != "roc":
             rows.setdefault((finding.attack, finding.case), {})[finding.measure] = finding
-    by_measures: dict[tuple[str, ...], list[dict[str, Finding]]] = {}
+    by_measures: dict[tuple[str, ...], list[dict[str, AttackFinding]]] = {}
     for row in rows.values():
         by_measures.setdefault(tuple(row), []).append(row)
     return [
@@ -45,7 +45,7 @@ def _utility(run: Run) -> str:
     return f"Utility against attack: {utility}, and an AUC of {interval(success)} for the {success.attack} attack. "
 
 
-def interval(finding: Finding) -> str:
+def interval(finding: AttackFinding) -> str:
     """`0.71 (0.68 to 0.74)`: a value with its 95% interval."""
     value = or_dash(finding.value)
     if finding.low is None or finding.high is None:
@@ -53,7 +53,7 @@ def interval(finding: Finding) -> str:
     return f"{value} ({short(finding.low)} to {short(finding.high)})"
 
 
-def _table(rows: Sequence[dict[str, Finding]]) -> Table:
+def _table(rows: Sequence[dict[str, AttackFinding]]) -> Table:
     """One row for each attack and case, and a last row with the chance level."""
     head = ["attack", "case", "step", *(finding.title for finding in rows[0].values())]
     cells: list[Row] = []
@@ -64,12 +64,12 @@ def _table(rows: Sequence[dict[str, Finding]]) -> Table:
     return Table(head, [*cells, [Cell("chance", is_strong=True), "", "", *chances]])
 
 
-def _roc(rows: Mapping[tuple[str, str], Mapping[str, Finding]], curves: Sequence[Finding]) -> Figure | None:
+def _roc(rows: Mapping[tuple[str, str], Mapping[str, AttackFinding]], curves: Sequence[AttackFinding]) -> Figure | None:
     """The curve of each attack in its best case, with logarithmic axes; none where there is no curve.
 
     Low false positive rates matter most: an attack that identifies a few members with confidence endangers them.
     """
-    best: dict[str, tuple[float, Finding]] = {}
+    best: dict[str, tuple[float, AttackFinding]] = {}
     for each in curves:
         auc = rows.get((each.attack, each.case), {}).get("auc")
         if each.case == attacks.CONTROL or auc is None or auc.value is None:
@@ -94,7 +94,7 @@ def _roc(rows: Mapping[tuple[str, str], Mapping[str, Finding]], curves: Sequence
     return Figure("True over false positive rate, log scale", chart, legend)
 
 
-def _by_class(findings: Sequence[Finding]) -> Table | None:
+def _by_class(findings: Sequence[AttackFinding]) -> Table | None:
     """The AUC of each attack on each class; None where there are none."""
     rows: dict[str, dict[str, float | None]] = {}
     for finding in findings:

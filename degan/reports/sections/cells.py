@@ -13,7 +13,7 @@ from degan.reports.sections.tolerant import as_list, as_map, newest_line
 from degan.reports.text import percent, short
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 
 
 def section(run: Run) -> list[Block]:
@@ -38,7 +38,7 @@ def section(run: Run) -> list[Block]:
 
 def _parent(line: Mapping[str, object]) -> tuple[int, int] | None:
     """Cell and generation of the parent of a cell's generator."""
-    match [whole(each) for each in as_list(line.get("g_parent"))]:
+    match [as_count(each) for each in as_list(line.get("g_parent"))]:
         case [int(cell), int(generation)]:
             return cell, generation
     return None

@@ -9,7 +9,7 @@ from degan.reports.sections.tolerant import as_list
 from degan.reports.text import count, dotted, many, percent
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 
 # The maximum number of confusion matrices on a page, and of cells in all but the first.
 MAX_CONFUSIONS, MAX_CELLS = 16, 20_000
@@ -33,7 +33,7 @@ def other_confusions(run: Run) -> list[Block]:
 
 def _confusion(run: Run, worker: int) -> Table | None:
     record = run.confusions[worker]
-    step = whole(record.get("step")) or 0
+    step = as_count(record.get("step")) or 0
     accuracy, auroc = (run.measures.get(name, {}).get(worker, {}).get(step) for name in ("accuracy", "auroc"))
     title = dotted(
         "" if accuracy is None else f"Accuracy {accuracy:.1%}", "" if auroc is None else f"AUROC {auroc:.3f}"
@@ -85,13 +85,16 @@ def accuracies(run: Run) -> list[Block]:
     counts = [as_list(run.details.get("accuracy_by_class", {}).get(worker, {}).get("counts")) for worker in newest]
     labels = Labels.of(run.experiment)
     tips = {
-        (row, label): f"{labels.short(worker)}, {name}: {percent(value)} of {many(whole(tested) or 0, 'test sample')}"
+        (
+            row,
+            label,
+        ): f"{labels.short(worker)}, {name}: {percent(value)} of {many(as_count(tested) or 0, 'test sample')}"
         for row, worker in enumerate(newest)
         for label, (name, value, tested) in enumerate(zip(names, rows[row], counts[row], strict=False))
         if value is not None
     }
     if len(counts[0]) == len(names) and all(row == counts[0] for row in counts):
-        names = [f"{name} ({count(whole(tested) or 0)})" for name, tested in zip(names, counts[0], strict=True)]
+        names = [f"{name} ({count(as_count(tested) or 0)})" for name, tested in zip(names, counts[0], strict=True)]
     matrix = Matrix(list(map(labels.short, newest)), names, by_place(rows), percent, darkest=1.0, tips=tips)
     step = max(step for step, _ in newest.values())
     aside = f"The newest evaluation of each {labels.worker}, up to {labels.step} {count(step)}."

@@ -64,7 +64,7 @@ def _beside(run: Run, name: str) -> str:
 
 def _has_samples(run: Run) -> bool:
     """Whether the chart is placed beside samples. A verdict takes that place."""
-    return bool(run.pictures) and not run.plain.get("classifier") and not run.verdicts
+    return bool(run.sample_grids) and not run.plain.get("classifier") and not run.verdicts
 
 
 def training(run: Run) -> list[Block]:

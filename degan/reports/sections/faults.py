@@ -12,7 +12,7 @@ from degan.reports.text import count, duration, many
 from degan.settings.seats import named
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Worker
+from degan.storage.runs.records import WorkerRecord
 
 # The update filter occasionally drops an honest worker's update, so fewer violations than this are not reported.
 SUSPICIOUS = 3
@@ -84,7 +84,7 @@ def _events(run: Run) -> Table | None:
     return matrix.table("Events", ", ".join(f"{kind}: {count(number)}" for kind, number in kinds.items()) + ".")
 
 
-def _of_worker(worker: Worker, labels: Labels) -> Iterator[str]:
+def _of_worker(worker: WorkerRecord, labels: Labels) -> Iterator[str]:
     """The faults in a worker's own records."""
     name = labels.name(worker.number)
     for left, back in worker.restarts:

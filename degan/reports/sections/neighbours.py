@@ -13,7 +13,7 @@ from degan.reports.matrix import Matrix
 from degan.reports.sections.tolerant import as_map, by_peer, newest_line
 from degan.reports.text import octets, short
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Sample, number
+from degan.storage.runs.records import SeriesPoint, number
 
 
 def charts(run: Run) -> Iterator[Figure | Table | None]:
@@ -27,7 +27,7 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
         yield replace(bound, aside="A bound from the distances between neighbours and the graph's spectral gap.")
 
 
-def apart(run: Run) -> list[Sample]:
+def apart(run: Run) -> list[SeriesPoint]:
     """A bound on the workers' distance to their mean, as a root mean square, at each step that all have logged.
 
     With symmetric weights w and the gap g, the sum of the squared distances to the mean is at most 1 / (2 g) times the
@@ -42,7 +42,7 @@ def apart(run: Run) -> list[Sample]:
     for step, first in noted[0].items():
         squares = [value**2 for each in noted if step in each and (value := each[step].value) is not None]
         if len(squares) == len(workers):
-            bounds.append(Sample(step, first.seconds, math.sqrt(sum(squares) / (2 * gap * len(squares)))))
+            bounds.append(SeriesPoint(step, first.seconds, math.sqrt(sum(squares) / (2 * gap * len(squares)))))
     return bounds
 
 

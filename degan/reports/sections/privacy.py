@@ -13,7 +13,7 @@ from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
 from degan.storage.runs import identities, protection
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 
 DEFECT = "An attack has proven more than the bound, with 95% confidence. This is a defect of degan; please report it."
 
@@ -24,7 +24,7 @@ def section(run: Run) -> list[Block]:
     if not record:
         return hidden(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
-    resumes = [str(step) for step in map(whole, as_list(record.get(RESUMES))) if step is not None]
+    resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
     reached = _reached(run)
     epsilon = number(record.get("epsilon"))
     is_defect = reached is not None and epsilon is not None and reached[0] > epsilon and not resumes
@@ -57,7 +57,7 @@ def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
         f"The noise ({record.get('noise')}, std {std}, clip {clip}) bounds what other workers learn about the data of "
         f"one worker. The smaller epsilon, the less they learn; delta is {delta}."
     )
-    if (every := whole(record.get("every")) or 1) > 1:
+    if (every := as_count(record.get("every")) or 1) > 1:
         yield f"The bounds are for data that is used no more than once in {every} steps."
     yield (
         "The bound against all together holds whatever they do. That of a single worker holds while the others' "

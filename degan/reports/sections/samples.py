@@ -10,7 +10,7 @@ from degan.reports.text import count, dotted, many, short, word
 from degan.settings.schema.data import OF_SITES
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import NEAREST, REALS, Run
-from degan.storage.runs.images import Picture
+from degan.storage.runs.images import RunImage
 
 # The maximum number of class rows in a grid.
 MAX_NAMES = 100
@@ -18,7 +18,7 @@ MAX_NAMES = 100
 
 def film(run: Run) -> list[Block]:
     """The first worker's samples, each with the principal metric at that step."""
-    if not run.pictures or _has_only_reals(run):
+    if not run.sample_grids or _has_only_reals(run):
         return []
     name = facts.principal(run) or ""
     by_worker = run.measures.get(name, {})
@@ -26,17 +26,15 @@ def film(run: Run) -> list[Block]:
 
     frames: list[CaptionedImage] = []
     reals = None
-    for picture in run.pictures:
-        if picture.is_reals:
-            reals = CaptionedImage(picture, "reals", "Real samples")
+    for image in run.sample_grids:
+        if image.is_reals:
+            reals = CaptionedImage(image, "reals", "Real samples")
             continue
-        value = None if picture.step is None else values.get(picture.step)
-        remark = dotted(picture.remark, "" if value is None else f"{word(name)} {short(value)}")
-        frames.append(
-            CaptionedImage(picture, f"frame-{len(frames)}", _step(picture, Labels.of(run.experiment)), remark)
-        )
-    between = f"{many(run.pictures_left_out, 'image')} in between not shown; they are in the run folder."
-    block = SampleSlider(frames, reals, f"{between if run.pictures_left_out else ''} {_row_names(run)}".strip())
+        value = None if image.step is None else values.get(image.step)
+        remark = dotted(image.remark, "" if value is None else f"{word(name)} {short(value)}")
+        frames.append(CaptionedImage(image, f"frame-{len(frames)}", _step(image, Labels.of(run.experiment)), remark))
+    between = f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder."
+    block = SampleSlider(frames, reals, f"{between if run.sample_grids_left_out else ''} {_row_names(run)}".strip())
     return [replace(block, empty="No samples were drawn; see run.snapshot_every.") if _draws_none(run) else block]
 
 
@@ -47,12 +45,12 @@ def has_private_reals(run: Run) -> bool:
 
 def without_reals(run: Run) -> Run:
     """The run without every image that shows real samples."""
-    return replace(run, pictures=[picture for picture in run.pictures if not picture.is_reals], nearest={})
+    return replace(run, sample_grids=[image for image in run.sample_grids if not image.is_reals], nearest={})
 
 
 def left_out(run: Run) -> list[Block]:
     """A note on where to find the images that `without_reals` removes."""
-    files = [REALS] * any(picture.is_reals for picture in run.pictures) + [f"wN/{NEAREST}"] * bool(run.nearest)
+    files = [REALS] * any(image.is_reals for image in run.sample_grids) + [f"wN/{NEAREST}"] * bool(run.nearest)
     if not files:
         return []
     where = f"They are in the run folder ({', '.join(files)}); degan report --real-images adds them."
@@ -61,7 +59,7 @@ def left_out(run: Run) -> list[Block]:
 
 def _has_only_reals(run: Run) -> bool:
     """Whether the run trains a classifier, and so generates no samples."""
-    return bool(run.plain.get("classifier")) and all(picture.is_reals for picture in run.pictures)
+    return bool(run.plain.get("classifier")) and all(image.is_reals for image in run.sample_grids)
 
 
 def _draws_none(run: Run) -> bool:
@@ -77,18 +75,21 @@ def _row_names(run: Run) -> str:
 
 def of_workers(run: Run) -> list[Block]:
     """Each worker's latest samples, with identical grids shown once; for a classifier, real samples."""
-    if run.pictures and _has_only_reals(run):
-        return [Heading("Training data"), Grid([CaptionedImage(run.pictures[0], "reals", "Real samples")], "pictures")]
+    if run.sample_grids and _has_only_reals(run):
+        return [
+            Heading("Training data"),
+            Grid([CaptionedImage(run.sample_grids[0], "reals", "Real samples")], "pictures"),
+        ]
     same: dict[bytes, list[int]] = {}
-    for worker, picture in run.newest.items():
-        same.setdefault(picture.data, []).append(worker)
+    for worker, image in run.newest.items():
+        same.setdefault(image.data, []).append(worker)
     if len(same) < 2:
         return []
     labels = Labels.of(run.experiment)
     shown = []
     for workers in same.values():
-        picture = run.newest[workers[0]]
-        shown.append(CaptionedImage(picture, f"worker-{workers[0]}", labels.title(workers), _step(picture, labels)))
+        image = run.newest[workers[0]]
+        shown.append(CaptionedImage(image, f"worker-{workers[0]}", labels.title(workers), _step(image, labels)))
     return [
         Heading(f"Samples of each {labels.worker}"),
         "The same latents each time, through the EMA of the generator's weights.",
@@ -101,8 +102,8 @@ def nearest(run: Run) -> list[Block]:
     if not run.nearest:
         return []
     shown = [
-        CaptionedImage(picture, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
-        for worker, picture in run.nearest.items()
+        CaptionedImage(image, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
+        for worker, image in run.nearest.items()
     ]
     return [
         Heading("Nearest training images"),
@@ -123,5 +124,5 @@ def _copies(run: Run, worker: int) -> str:
     )
 
 
-def _step(picture: Picture, labels: Labels) -> str:
-    return picture.name if picture.step is None else f"{labels.step.capitalize()} {count(picture.step)}"
+def _step(image: RunImage, labels: Labels) -> str:
+    return image.name if image.step is None else f"{labels.step.capitalize()} {count(image.step)}"

@@ -13,10 +13,10 @@ from degan.reports.labels import Labels
 from degan.reports.text import DASH, count, octets, or_dash, percent, pretty, short, word
 from degan.storage.runs import facts, metrics, records
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Worker
+from degan.storage.runs.records import WorkerRecord
 
 # A title, and a function that returns a worker's cell.
-Column: TypeAlias = tuple[str, Callable[[Worker], Cell | str]]
+Column: TypeAlias = tuple[str, Callable[[WorkerRecord], Cell | str]]
 
 # Counters of the statistics that have a column where they are not zero.
 COUNTERS = {
@@ -87,7 +87,7 @@ def _columns(run: Run, names: list[str]) -> Iterator[Column]:
             yield title, _counter(key)
 
 
-def _counter(key: str) -> Callable[[Worker], str]:
+def _counter(key: str) -> Callable[[WorkerRecord], str]:
     return lambda worker: or_dash(worker.last(key), count)
 
 
@@ -100,7 +100,7 @@ def _of_metric(run: Run, name: str) -> Iterator[Column]:
     is_alone = sum(word(other) == kind.word for other in facts.measured(run)) == 1
     title = kind.word if is_alone else pretty(name)
 
-    def newest(worker: Worker) -> Cell | str:
+    def newest(worker: WorkerRecord) -> Cell | str:
         measure = facts.measure(run, name, worker.number)
         if measure.last is None:
             return DASH
@@ -108,7 +108,7 @@ def _of_metric(run: Run, name: str) -> Iterator[Column]:
             return Cell(short(measure.last), before=or_dash(measure.first))
         return short(measure.last) + ("" if classes is None else f" of {short(classes)}")
 
-    def best(worker: Worker) -> str:
+    def best(worker: WorkerRecord) -> str:
         measure = facts.measure(run, name, worker.number)
         return DASH if measure.best is None else f"{short(measure.best)} ({or_dash(measure.best_step, count)})"
 

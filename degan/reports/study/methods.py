@@ -19,9 +19,9 @@ from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.runs import outgoing, protection
 from degan.storage.runs.environment import version_of
-from degan.storage.runs.outgoing import Kind, WithNoise
+from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
-from degan.storage.runs.sites import Site, vote
+from degan.storage.runs.sites import SiteRecord, vote
 
 # Short descriptions of outgoing kinds, by their first names. Any other kind is described in the table's own words.
 SUMMARIES = {
@@ -213,12 +213,12 @@ def _disclosure(results: Results) -> Iterator[str]:
         yield "Neither differential privacy nor secure aggregation was used."
 
 
-def _summary(kind: Kind, settings: Experiment) -> str:
+def _summary(kind: MessageKind, settings: Experiment) -> str:
     is_plain = not protected_by(settings) and not settings.mode.is_own
     return SUMMARIES.get(kind.names[0], kind.words(settings)) if is_plain else kind.words(settings)
 
 
-def _some(sites: list[Site], results: Results) -> str:
+def _some(sites: list[SiteRecord], results: Results) -> str:
     """The sites as the singular subject of a sentence."""
     if len(sites) == len(results.study.sites):
         return "Each site"
@@ -226,7 +226,7 @@ def _some(sites: list[Site], results: Results) -> str:
 
 
 def _software(results: Results) -> Iterator[str]:
-    users: dict[str, list[Site]] = {}
+    users: dict[str, list[SiteRecord]] = {}
     for site in results.counted:
         if site.history is not None:
             versions = site.history.versions

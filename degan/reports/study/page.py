@@ -10,7 +10,7 @@ from degan.reports.blocks import Block, Cell, Figure, Files, Fold, Grid, Row, Ta
 from degan.reports.study import charts, figures, methods
 from degan.reports.study.results import Results
 from degan.storage.runs import metrics, protection, sites
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILES = ("methods.md", "gains.svg", "curves.svg", "curves.csv", "classes.csv", "tests.csv")
 
@@ -92,7 +92,7 @@ def write_files(results: Results) -> None:
     }
     for name in FILES:
         if contents[name]:
-            write_whole(folder / name, contents[name])
+            write_atomically(folder / name, contents[name])
         else:
             (folder / name).unlink(missing_ok=True)
 

@@ -10,7 +10,7 @@ from degan.settings import Experiment
 from degan.storage.runs import outgoing
 from degan.storage.runs.folder import Run
 from degan.storage.runs.model_tests import ModelTest
-from degan.storage.runs.sites import OTHER_MODEL, Site, Study, final_step
+from degan.storage.runs.sites import OTHER_MODEL, SiteRecord, Study, final_step
 from degan.storage.runs.verdict import Verdict
 
 # The setting by which a study asks for each optional outgoing kind.
@@ -31,7 +31,7 @@ class Results:
         return None if run.study is None or run.experiment is None else cls(run, run.study, run.experiment)
 
     @property
-    def counted(self) -> list[Site]:
+    def counted(self) -> list[SiteRecord]:
         """The sites without those whose results belong to another model."""
         return [site for site in self.study.sites if site.state != OTHER_MODEL]
 
@@ -53,17 +53,19 @@ class Results:
         return [site.name for site in self.study.sites if self.settings.is_test_site(site.worker)]
 
     @property
-    def trainers(self) -> list[Site]:
+    def trainers(self) -> list[SiteRecord]:
         return [site for site in self.study.sites if self.trains(site)]
 
     @property
     def tests(self) -> dict[str, list[ModelTest]]:
         return {site.name: site.report.tests for site in self.counted if site.report and site.report.tests}
 
-    def trains(self, site: Site) -> bool:
+    def trains(self, site: SiteRecord) -> bool:
         return not (self.settings.run.evaluate_only or self.settings.is_test_site(site.worker))
 
-    def why_missing(self, has_it: Callable[[Site], object], kind: str = "", sites: Sequence[Site] = ()) -> str:
+    def why_missing(
+        self, has_it: Callable[[SiteRecord], object], kind: str = "", sites: Sequence[SiteRecord] = ()
+    ) -> str:
         """Sentences on the sites from which a result is missing; "" if there are none.
 
         Args:

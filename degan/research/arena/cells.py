@@ -13,7 +13,7 @@ import degan.settings
 from degan.research.arena.budget import Work
 from degan.research.arena.conditions import Conditions
 from degan.settings import Experiment
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # What is measured of every algorithm, by the values of `--by`.
 MEAN, WORST, AVERAGED, OWN = "mean", "worst", "averaged", "own"
@@ -102,4 +102,4 @@ class ArenaCell(NamedTuple):
     def write(self, folder: Path, result: CellResult) -> None:
         """Store the result, with the settings for a reader."""
         record = {"settings": degan.settings.agreed(self.settings), **msgspec.to_builtins(result)}
-        write_whole(self.path(folder), msgspec.json.encode(record))
+        write_atomically(self.path(folder), msgspec.json.encode(record))

@@ -25,11 +25,11 @@ from degan.research.arena import processes, provenance, variants
 from degan.research.arena.budget import Work
 from degan.research.arena.cells import ArenaCell, CellResult
 from degan.research.arena.conditions import Conditions
-from degan.research.arena.entries import Entry
+from degan.research.arena.entries import Contestant
 from degan.research.arena.processes import Job
 from degan.research.arena.simulation import Simulator
 from degan.research.arena.standings import Standing, tuned
-from degan.research.arena.tuning import Choice, Search
+from degan.research.arena.tuning import Search, TrialSettings
 from degan.research.arena.world.custom_state import CustomState, modules_of
 from degan.runtime import dispatch
 from degan.runtime.driver import class_of
@@ -51,7 +51,7 @@ POINTS, GAN_POINTS = 20, 5
 Log = Callable[[str], None]
 
 
-class Plan(NamedTuple):
+class ContestPlan(NamedTuple):
     """How a comparison is run.
 
     Attributes:
@@ -81,7 +81,12 @@ class Contest:
     """
 
     def __init__(
-        self, entries: Sequence[Entry], conditions: Conditions, budget: Work, points: int | None, words: Sequence[str]
+        self,
+        entries: Sequence[Contestant],
+        conditions: Conditions,
+        budget: Work,
+        points: int | None,
+        words: Sequence[str],
     ):
         self._entries, self._conditions, self._budget, self._words = entries, conditions, budget, words
         self._descriptors = forking.descriptors()
@@ -114,7 +119,7 @@ class Contest:
             self._simulator = Simulator(settings, self._source, valid)
         weights = provenance.of_weights(self._simulator.learner.modules.values())
 
-        self._built: dict[tuple[int, Choice], ArenaCell] = {}
+        self._built: dict[tuple[int, TrialSettings], ArenaCell] = {}
         self._spaces = [self._search_space(number) for number in range(len(entries))]
         self._files = {code: provenance.with_imports(files) for code, files in self._files.items()}
         self._sources = {
@@ -150,7 +155,7 @@ class Contest:
         entry = self._entries[number]
         self._use(entry.code)
         with provenance.recording(self._files[entry.code] if entry.settings.mode.is_own else set()):
-            self._template(number, Choice(1.0))
+            self._template(number, TrialSettings(1.0))
         declared = class_of(entry.settings).search_space
         where = f"{entry.settings.mode.algorithm}.search_space"
         if not isinstance(declared, Mapping) or not all(isinstance(one, list | tuple) for one in declared.values()):
@@ -164,7 +169,7 @@ class Contest:
             try:
                 variants.value_at(entry.settings, key)
                 for value in values if entry.settings.mode.is_own else ():
-                    variants.chosen(entry.settings, Choice(1.0).with_values({key: value}))
+                    variants.chosen(entry.settings, TrialSettings(1.0).with_values({key: value}))
             except AttributeError:
                 if entry.settings.mode.is_own:
                     known = ", ".join(entry.settings.mode.__struct_fields__)
@@ -175,7 +180,7 @@ class Contest:
                 space[key] = list(values)
         return space
 
-    def _template(self, number: int, choice: Choice) -> ArenaCell:
+    def _template(self, number: int, choice: TrialSettings) -> ArenaCell:
         """The cell of an entry with a choice, without its seed and its sources. Raises UsageError."""
         if (number, choice) in self._built:
             return self._built[number, choice]
@@ -195,7 +200,7 @@ class Contest:
         self._built[number, choice] = cell
         return cell
 
-    def _is_valid(self, number: int, choice: Choice) -> bool:
+    def _is_valid(self, number: int, choice: TrialSettings) -> bool:
         try:
             self._template(number, choice)
         except UsageError:
@@ -203,7 +208,7 @@ class Contest:
         return True
 
     def _cell_of(self, job: Job) -> ArenaCell:
-        cell = self._template(job.entry, Choice(job.factor, job.changes))
+        cell = self._template(job.entry, TrialSettings(job.factor, job.changes))
         return cell._replace(
             settings=msgspec.structs.replace(cell.settings, seed=job.seed),
             points=1 if job.is_trial else cell.points,
@@ -212,7 +217,7 @@ class Contest:
 
     # --- the comparison -----------------------------------------------------------------------
 
-    def run(self, folder: Path, plan: Plan, log: Log) -> list[Standing]:
+    def run(self, folder: Path, plan: ContestPlan, log: Log) -> list[Standing]:
         """Simulate the cells that the folder lacks. Raises UsageError: an algorithm fails."""
         searches = self._tune(folder, plan, log)
         rows = self._on_all_seeds(folder, plan, "seeds", list(enumerate(one.best for one in searches)), log)
@@ -234,7 +239,7 @@ class Contest:
             rows.append(control._replace(cell=cell, shown=rows[number].shown, control_of=challenger))
         return rows
 
-    def _tune(self, folder: Path, plan: Plan, log: Log) -> list[Search]:
+    def _tune(self, folder: Path, plan: ContestPlan, log: Log) -> list[Search]:
         searches = []
         for number, (entry, space) in enumerate(zip(self._entries, self._spaces, strict=True)):
             first = {key: variants.value_at(entry.settings, key) for key in space}
@@ -248,7 +253,7 @@ class Contest:
                 searches[number].tell(choice, tuned(result, plan.measure))
         return searches
 
-    def _controls(self, rows: list[Standing], searches: list[Search]) -> Iterator[tuple[int, str, Choice]]:
+    def _controls(self, rows: list[Standing], searches: list[Search]) -> Iterator[tuple[int, str, TrialSettings]]:
         """For each control the number of its baseline, the label of its challenger, and its choice."""
         for challenger, its_search in zip(rows, searches, strict=True):
             theirs = challenger.cell.settings
@@ -272,7 +277,7 @@ class Contest:
             return max(1, round(batches_a_step(cell.settings, learner) / max(1, exchanges)))
 
     def _on_all_seeds(
-        self, folder: Path, plan: Plan, stage: str, choices: list[tuple[int, Choice]], log: Log
+        self, folder: Path, plan: ContestPlan, stage: str, choices: list[tuple[int, TrialSettings]], log: Log
     ) -> list[Standing]:
         """A row for each entry's number and choice."""
         first = self._entries[0].settings.seed

@@ -20,7 +20,7 @@ WORD = re.compile(r"(?:(?P<label>[^:=]+)=)?(?P<name>[^:=]+)(?::(?P<settings>.+))
 NEXT_SETTING = re.compile(r",\s*(?=[\w.]+=)")
 
 
-class Entry(NamedTuple):
+class Contestant(NamedTuple):
     """One algorithm with its settings.
 
     Attributes:
@@ -44,7 +44,7 @@ def task_file(task: str) -> Path:
         raise UsageError(f"--task {task}: expected an experiment file, or one of {', '.join(tasks)}") from None
 
 
-def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Entry]:
+def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Contestant]:
     """The algorithms of the files, and the named ones; all baselines if no argument names one.
 
     Args:
@@ -111,7 +111,9 @@ def _mode_key(override: str) -> str | None:
     return rest.partition(".")[0] if block == "mode" else None
 
 
-def _entry(label: str, task: Path, name: str, overrides: Sequence[str], own: Sequence[str], code: str | None) -> Entry:
+def _entry(
+    label: str, task: Path, name: str, overrides: Sequence[str], own: Sequence[str], code: str | None
+) -> Contestant:
     """One entry, whose own settings come last."""
     mode = type(degan.settings.load(task, [f"mode.name={name}"], is_start=False, code=code).mode)
     if issubclass(mode, Cellular | OneShot):
@@ -136,10 +138,10 @@ def _entry(label: str, task: Path, name: str, overrides: Sequence[str], own: Seq
     ):
         # All workers train in each round, as they do on a graph.
         chosen.insert(0, "mode.fraction=1")
-    return Entry(label, degan.settings.load(task, [f"mode.name={name}", *chosen], code=code), code, given)
+    return Contestant(label, degan.settings.load(task, [f"mode.name={name}", *chosen], code=code), code, given)
 
 
-def _check(entries: Sequence[Entry], overrides: Sequence[str]) -> None:
+def _check(entries: Sequence[Contestant], overrides: Sequence[str]) -> None:
     known = {key for entry in entries for key in entry.settings.mode.__struct_fields__}
     for key in map(_mode_key, overrides):
         if key is not None and key not in known | {"graph"}:

@@ -20,7 +20,7 @@ from degan.research.arena.cells import AVERAGED, MEAN, MEASURES, OWN, WORST, Poi
 from degan.research.arena.claims import FAILS, HOLDS, OPEN, TIE, claims_of
 from degan.research.arena.standings import Standing, Standings
 from degan.storage.runs.metrics import kind_of, plain
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 PAGE, CSV, LATEX, MARKDOWN = "arena.html", "arena.csv", "arena.tex", "arena.md"
 AXIS_TITLES = {"batches": "batches of a worker", "received_bytes": "bytes to a worker", "time_s": "simulated time"}
@@ -39,9 +39,9 @@ IN_MARKDOWN = str.maketrans({sign: f"\\{sign}" for sign in "\\|<`["})
 def write(folder: Path, standings: Standings, command: str) -> None:
     """Write all files. Raises UsageError, OSError."""
     write_page(folder / PAGE, _page(standings, command))
-    write_whole(folder / CSV, _csv(standings))
-    write_whole(folder / LATEX, _latex(standings))
-    write_whole(folder / MARKDOWN, _markdown(standings))
+    write_atomically(folder / CSV, _csv(standings))
+    write_atomically(folder / LATEX, _latex(standings))
+    write_atomically(folder / MARKDOWN, _markdown(standings))
 
 
 def _markdown(standings: Standings) -> str:

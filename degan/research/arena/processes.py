@@ -27,7 +27,7 @@ class Job(NamedTuple):
     """A cell as any process of the contest can find it: an entry's number, what is varied, and the result's file.
 
     Attributes:
-        factor, changes: see `degan.research.arena.tuning.Choice`.
+        factor, changes: see `degan.research.arena.tuning.TrialSettings`.
         is_trial: whether only the end is measured.
     """
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 
-class Choice(NamedTuple):
+class TrialSettings(NamedTuple):
     """The settings of a run, as far as they differ from those of its entry.
 
     Attributes:
@@ -28,7 +28,7 @@ class Choice(NamedTuple):
         values: dict[str, Any] = json.loads(self.changes)
         return values
 
-    def with_values(self, values: Mapping[str, Any]) -> Choice:
+    def with_values(self, values: Mapping[str, Any]) -> TrialSettings:
         """With more values; a block, such as `mode.share`, replaces the earlier values within it."""
         blocks = tuple(f"{key}." for key in values)
         kept = {key: value for key, value in self.values.items() if not key.startswith(blocks)}
@@ -56,14 +56,14 @@ class Search:
         first: Mapping[str, Any],
         space: Mapping[str, Sequence[Any]],
         trials: int,
-        is_valid: Callable[[Choice], bool],
+        is_valid: Callable[[TrialSettings], bool],
     ):
         self._factors, self._space, self._trials, self._is_valid = factors, space, trials, is_valid
-        self.best = Choice(factors[0]).with_values(first)
-        self.costs: dict[Choice, float] = {}
+        self.best = TrialSettings(factors[0]).with_values(first)
+        self.costs: dict[TrialSettings, float] = {}
         self._turn = 0
 
-    def ask(self) -> list[Choice]:
+    def ask(self) -> list[TrialSettings]:
         """The choices to try next, which do not depend on each other; none at the end."""
         keys = [None, *self._space]
         if self._trials == 1 or (len(self._factors) == 1 and not self._space):
@@ -79,7 +79,7 @@ class Search:
                 return new[: self._trials - len(self.costs)]
         return []
 
-    def tell(self, choice: Choice, cost: float) -> None:
+    def tell(self, choice: TrialSettings, cost: float) -> None:
         """Note the result of a trial."""
         self.costs[choice] = cost
         self.best = min(self.costs, key=self.costs.__getitem__)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 import degan.settings
-from degan.research.arena.tuning import Choice
+from degan.research.arena.tuning import TrialSettings
 from degan.settings import Experiment, algorithms
 from degan.settings.schema.modes.base import ModeSettings
 
@@ -21,7 +21,7 @@ def value_at(settings: Experiment, key: str) -> Any:
     return msgspec.to_builtins(functools.reduce(getattr, key.split("."), settings))
 
 
-def chosen(settings: Experiment, choice: Choice) -> Experiment:
+def chosen(settings: Experiment, choice: TrialSettings) -> Experiment:
     """The experiment with the rates and the values of a choice. Raises SettingsError."""
     blocks: dict[str, Any] = {}
     for key, value in choice.values.items():

@@ -12,12 +12,12 @@ import numpy as np
 
 from degan.research.attack.evidence import Evidence, ObservedVector
 from degan.research.attack.measures import membership
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 
 COUNTS = (1, 2, 5, 10, 20, 50, 100)
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The AUC by the number of steps that are averaged; the neighbour is drawn for each sender."""
     random = evidence.random("averaging")
     rounds = evidence.rounds[::-1]

@@ -16,7 +16,7 @@ from degan.research.privacy.releases import is_gossip
 from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 
 
 def refusal(settings: Experiment) -> str:
@@ -29,7 +29,7 @@ def refusal(settings: Experiment) -> str:
     return "" if kind == "zip" else f"all neighbours get the same vector with mode.noise.kind: {kind}, unlike with zip"
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The AUC by the number of neighbours; they are drawn for each sender."""
     graph = graph_of(evidence.settings)
     round = evidence.rounds[-1]

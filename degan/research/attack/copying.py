@@ -19,7 +19,7 @@ from degan.models.input_forms import latent_of
 from degan.research.attack.evidence import Evidence, ObservedVector
 from degan.research.attack.measures import DRAWS, membership
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 from degan.utils.seeds import spawn_seed
 
 COUNT, _BATCH = 1000, 250
@@ -30,7 +30,7 @@ def refusal(settings: Experiment) -> str:
     return "" if settings.classifier is None else "a classifier generates nothing"
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The AUC by the distance to the nearest generated sample, and the share of copies."""
     random = evidence.random("copying")
     round = evidence.rounds[-1]
@@ -47,7 +47,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
         drawn.append([share_nearer(members[one], held_out[other]) for one, other in draws])
     yield from membership(trials, "copying", "", evidence.step_of(round), random)
     low, high = np.quantile(np.mean(drawn, axis=0), [0.025, 0.975])
-    yield Finding(
+    yield AttackFinding(
         "copying", "", "copied", float(np.mean(copied)), 0.5, float(low), float(high), evidence.step_of(round)
     )
 

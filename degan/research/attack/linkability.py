@@ -16,14 +16,14 @@ import numpy as np
 
 from degan.research.attack.evidence import Evidence, SampleSubset, fit_of
 from degan.research.attack.measures import ranked
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 
 TOPS = (1, 5)
 # Per shard.
 MOST_SAMPLES = 200
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """How often the true sender's shard is the best one or among the five best, and its mean rank, from 1."""
     workers = evidence.settings.workers
     random = evidence.random("linkability")
@@ -39,8 +39,10 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
         step = evidence.step_of(round)
         for top in TOPS:
             if top < workers:
-                yield Finding("linkability", case, f"top_{top}", float((ranks <= top).mean()), top / workers, step=step)
-        yield Finding("linkability", case, "rank", float(ranks.mean()), (workers + 1) / 2, step=step)
+                yield AttackFinding(
+                    "linkability", case, f"top_{top}", float((ranks <= top).mean()), top / workers, step=step
+                )
+        yield AttackFinding("linkability", case, "rank", float(ranks.mean()), (workers + 1) / 2, step=step)
 
 
 def ranks_of(fits: np.ndarray, senders: np.ndarray) -> np.ndarray:

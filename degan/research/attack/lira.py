@@ -18,7 +18,7 @@ from degan.data.shard import Shard
 from degan.research.attack.evidence import Evidence, fit_of
 from degan.research.attack.measures import membership
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 from degan.training.learner import GradientLearner
 
 SHADOWS, EPOCHS = 8, 30
@@ -29,7 +29,7 @@ def refusal(settings: Experiment) -> str:
     return "" if settings.classifier is not None else "shadow models are for classifiers; copying is for GANs"
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """All senders together."""
     held_out = np.arange(len(evidence.test))
     # By shadow model and sample; an id below zero counts from the end. Each sample is unknown to half of the models.

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from degan.storage.runs.attacks import Counts, Finding
+from degan.storage.runs.attacks import AttackFinding, Counts
 
 FPRS = (0.001, 0.01, 0.1)
 DRAWS = 200
@@ -112,7 +112,7 @@ def auc(trials: Sequence[Trial]) -> float:
 
 def membership(
     trials: Sequence[Trial], attack: str, case: str, step: int, random: np.random.Generator, sender: int | None = None
-) -> Iterator[Finding]:
+) -> Iterator[AttackFinding]:
     """The findings about the samples of all trials together: AUC, true positive rates, the curve."""
     scores, is_member, ids = pooled(trials)
     ranking = Ranking(scores, is_member)
@@ -130,12 +130,12 @@ def membership(
     counts = [None, *counted(scores, is_member, ids)]
     for place, (name, value, chance) in enumerate(zip(names, values, chances, strict=True)):
         interval = float(low[place]), float(high[place])
-        yield Finding(attack, case, name, value, chance, *interval, step, sender, counts=counts[place])
+        yield AttackFinding(attack, case, name, value, chance, *interval, step, sender, counts=counts[place])
     if sender is None:
         lost = np.mean(np.concatenate([~np.isfinite(trial.scores).ravel() for trial in trials]))
         if lost:
-            yield Finding(attack, case, "not_finite", float(lost), step=step)
-        yield Finding(attack, case, "roc", None, step=step, points=thinned(*curve))
+            yield AttackFinding(attack, case, "not_finite", float(lost), step=step)
+        yield AttackFinding(attack, case, "roc", None, step=step, points=thinned(*curve))
 
 
 def thinned(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], ...]:

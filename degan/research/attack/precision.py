@@ -11,12 +11,12 @@ import numpy as np
 
 from degan.research.attack.evidence import Evidence
 from degan.research.attack.measures import precision, ranked
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 
 TOPS = (1, 5, 10, 100, 250, 500)
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The mean precision over all vectors, for each k up to the number of their members."""
     for case, round in evidence.newest.items():
         for top in TOPS:
@@ -28,4 +28,4 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
             ]
             if found:
                 value = float(np.mean(found))
-                yield Finding("precision", case, f"top_{top}", value, 0.5, step=evidence.step_of(round))
+                yield AttackFinding("precision", case, f"top_{top}", value, 0.5, step=evidence.step_of(round))

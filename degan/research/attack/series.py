@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from degan.research.attack.evidence import Evidence
 from degan.research.attack.measures import Trial, membership, ranked
-from degan.storage.runs.attacks import Finding
+from degan.storage.runs.attacks import AttackFinding
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 
@@ -26,7 +26,7 @@ WINDOW = 5
 WIDTH, STEPS, RATE, DECAY = 16, 300, 0.01, 0.01
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """All recorded steps, and where there are more than five the first, the middle and the last five."""
     trials = all_steps(evidence)
     steps = len(trials[0].scores)

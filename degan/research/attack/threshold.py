@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 from degan.research.attack.evidence import Evidence
 from degan.research.attack.measures import auc, exchanged, membership, of_label
-from degan.storage.runs.attacks import CONTROL, PRINCIPAL, Finding
+from degan.storage.runs.attacks import CONTROL, PRINCIPAL, AttackFinding
 
 
-def attack(evidence: Evidence) -> Iterator[Finding]:
+def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """All senders together, each sender, each class, in the first and the last round of a step; then the control."""
     for case, round in evidence.newest.items():
         step = evidence.step_of(round)
@@ -27,7 +27,7 @@ def attack(evidence: Evidence) -> Iterator[Finding]:
         for label, name in enumerate(evidence.train.classes):
             some = [of_label(trial, label) for trial in trials if (trial.labels == label).any()]
             if some:
-                yield Finding(PRINCIPAL, case, "auc", auc(some), 0.5, step=step, label=name)
+                yield AttackFinding(PRINCIPAL, case, "auc", auc(some), 0.5, step=step, label=name)
     round = evidence.rounds[-1]
     random = evidence.random(CONTROL)
     trials = [exchanged(trial, random) for trial in evidence.trials(round)]

@@ -82,7 +82,9 @@ class Mixer:
     def write(self, folder: Path, generation: int, members: Mapping[Place, Individual]) -> None:
         """Write the mixture into a cell's folder. Raises OSError."""
         listed = [
-            files.Member(self.weights[place], *place, one.origin.generation, self._rivals.tensors_of(one.vectors))
+            files.MixtureMember(
+                self.weights[place], *place, one.origin.generation, self._rivals.tensors_of(one.vectors)
+            )
             for place, one in members.items()
             if self.weights.get(place)
         ]

@@ -42,7 +42,7 @@ def packed_parts(settings: Experiment, learner: Learner) -> dict[str, list[str]]
     }
 
 
-class Bench(Gan):
+class PopulationGan(Gan):
     """The object behind `Algorithm.gan` in a cell.
 
     Args:

@@ -16,15 +16,15 @@ from degan.errors import UsageError
 from degan.metrics.evaluate import Evaluator
 from degan.research.cellular.coevolution.population import DETAIL_VALUES, GENERATOR, ROLES, Individual, check_details
 from degan.research.cellular.mixture_trainer import Mixer, Place
-from degan.research.cellular.population_trainer import Bench, packed_parts
+from degan.research.cellular.population_trainer import PopulationGan, packed_parts
 from degan.runtime.context import Context
 from degan.runtime.mode import Arrays
-from degan.runtime.needs import Needs
 from degan.runtime.on_graph import offers
 from degan.runtime.on_graph.offers import Offers
 from degan.runtime.on_graph.runner import GraphRunner
 from degan.runtime.peer_runner import connect
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.requirements import Requirements
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.artifacts.mixture import write_best
@@ -32,7 +32,7 @@ from degan.storage.runs.recordings import Recorder
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.cache import locked
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
 
 # The learning rate of a neighbour's individual may be at most this many times that of the settings.
@@ -70,7 +70,7 @@ class CellsRunner(GraphRunner):
         self._cell = bus.worker
         super().__init__(context, bus, grid_of(settings), offered_by(settings, learner))
         self._home, self._evaluator = context.home, context.evaluator
-        assert isinstance(self.driver.gan, Bench), "the GAN of a cell is a bench"
+        assert isinstance(self.driver.gan, PopulationGan), "the GAN of a cell is a bench"
         self._bench = self.driver.gan
         if not self._mode.batches:
             # An epoch of this cell's samples.
@@ -82,7 +82,7 @@ class CellsRunner(GraphRunner):
         return cls(context, connect(context, grid_of(context.settings).acquaintances(context.worker)))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         """A cell's individuals in the versions that stay readable, and the state for one joiner."""
         return offers.needs(settings, learner, grid_of(settings), offered_by(settings, learner))
 

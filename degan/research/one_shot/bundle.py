@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from degan.errors import UsageError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from peers.vectors.reduce import is_finite
 
 FOLDER = "bundles"
@@ -91,7 +91,7 @@ class Bundle(NamedTuple):
     def write(self, folder: Path) -> None:
         """Write the bundle atomically. Raises OSError."""
         folder.mkdir(parents=True, exist_ok=True)
-        write_whole(_path(folder, self.worker), save(self.vectors, {"facts": json.dumps(self.facts)}))
+        write_atomically(_path(folder, self.worker), save(self.vectors, {"facts": json.dumps(self.facts)}))
 
     @classmethod
     def read(cls, folder: Path, worker: int, sizes: Mapping[str, int], classes: int, channels: int) -> Bundle:

@@ -24,8 +24,8 @@ import torch
 from degan.data.base import to_floats
 from degan.research.one_shot.makers import SyntheticBatch
 from degan.research.one_shot.pool import pixels_of
-from degan.utils.atomic import write_whole
-from peers.bus.door import Bus
+from degan.utils.atomic import write_atomically
+from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 
 # The field with the number of batches that a student has taken, and the fields of the batches.
@@ -186,7 +186,7 @@ class Cooperation:
         """Write a batch for this worker's pool, and for the others."""
         labels = made.labels.cpu().numpy().astype("<i2").tobytes()
         said = msgspec.msgpack.encode(PackedBatch(pixels_of(made.images).tobytes(), labels, {**made.figures}))
-        write_whole(self._path(number), said)
+        write_atomically(self._path(number), said)
         self._put(number, said)
 
     def _put(self, number: int, said: bytes) -> None:

@@ -41,7 +41,7 @@ class SyntheticBatch(NamedTuple):
     figures: dict[str, float]
 
 
-class Scale:
+class ImageNormalisation:
     """The teachers' common normalisation: an image is `mean` plus `std` times normalised values."""
 
     def __init__(self, bundles: Sequence[Bundle], device: torch.device):
@@ -91,7 +91,9 @@ class Inverter:
         moments: Adam's moments after the last batch, where they stay (`adam_reset: false`).
     """
 
-    def __init__(self, mode: OneShot, teachers: Sequence[Teacher], scale: Scale, shape: tuple[int, ...], seed: int):
+    def __init__(
+        self, mode: OneShot, teachers: Sequence[Teacher], scale: ImageNormalisation, shape: tuple[int, ...], seed: int
+    ):
         assert isinstance(mode.by, Inversion), "generators have a maker of their own"
         self._by, self._recipe, self._who = mode.by, mode.by.recipe, mode.teachers
         self._teachers, self._scale = list(teachers), scale

@@ -25,7 +25,7 @@ from degan.errors import UsageError
 from degan.research.one_shot.makers import SyntheticBatch
 from degan.storage.artifacts.image_grids import grid, to_uint8
 from degan.storage.runs.lines import read_lines
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FOLDER, LINES = "pool", "batches.jsonl"
 
@@ -65,7 +65,7 @@ class ImagePool:
                 break
             self.lines.append(line)
         # The next line would be appended to a truncated one.
-        write_whole(self.folder / LINES, "".join(json.dumps(line) + "\n" for line in self.lines))
+        write_atomically(self.folder / LINES, "".join(json.dumps(line) + "\n" for line in self.lines))
         if self.lines and any(self.lines[0].get(name) != value for name, value in kind.items()):
             raise UsageError(f"{self.folder} has images of another experiment; choose another run folder, or delete it")
         self._kind, self._classes = kind, classes

@@ -29,7 +29,7 @@ from degan.models.evaluating import evaluating
 from degan.research.one_shot.bundle import FOLDER as BUNDLES
 from degan.research.one_shot.bundle import Bundle, workers_in
 from degan.research.one_shot.cooperation import Cooperation
-from degan.research.one_shot.makers import GanSampler, Inverter, Scale, SyntheticBatch
+from degan.research.one_shot.makers import GanSampler, ImageNormalisation, Inverter, SyntheticBatch
 from degan.research.one_shot.parts import pair_of, parts_of
 from degan.research.one_shot.pool import ImagePool, pixels_of
 from degan.research.one_shot.student import FOLDER, Student
@@ -39,7 +39,7 @@ from degan.settings.schema.modes.one_shot import Inversion, OneShot
 from degan.storage.artifacts.image_grids import save_png
 from degan.training import device_memory
 from degan.training.protocol import Learner
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 RESULTS = "results.json"
 # Images of a class that are drawn.
@@ -94,7 +94,7 @@ class Stages:
         self._pool = ImagePool(home, self._rules.batch, shape, classes)
         self._student = Student(settings, home, shape, classes, own, device)
         if isinstance(self._mode.by, Inversion):
-            scale = Scale(bundles, device)
+            scale = ImageNormalisation(bundles, device)
             self._maker: Inverter | GanSampler = Inverter(self._mode, self._teachers, scale, shape, settings.seed)
         else:
             self._maker = GanSampler(self._mode, self._teachers, settings.seed)
@@ -256,7 +256,7 @@ class Stages:
             found.append({"who": "student, best held-out", **self._measured(best)})
             confusion = self._evaluator.newest_confusion or []
         results = {"rows": found, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
-        write_whole(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
+        write_atomically(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
         if len(self._pool):
             save_png(self._home / f"fakes-{self._settings.run.steps:06d}.png", self._pool.overview(COLUMNS))
         for row in found:

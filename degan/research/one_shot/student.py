@@ -32,7 +32,7 @@ from degan.storage.artifacts.rebuilding import STUDENT
 from degan.training.precision import dtype_of, grad_scaler
 from degan.training.random_generators import seeded
 from degan.training.transfers import to_device
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 
 FOLDER, BEST = STUDENT.parts
@@ -199,7 +199,7 @@ class Student:
         metadata = {"lines": json.dumps(self.lines)}
         if self._scaler.is_enabled():
             metadata["scaler"] = json.dumps(self._scaler.state_dict())
-        write_whole(path, lambda temporary: save_file(tensors, temporary, metadata))
+        write_atomically(path, lambda temporary: save_file(tensors, temporary, metadata))
 
     def _load(self, path: Path) -> None:
         try:

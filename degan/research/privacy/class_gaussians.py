@@ -58,7 +58,8 @@ class ClassGaussians:
 
     def ring_amplitudes(self, codes: np.ndarray) -> np.ndarray:
         """(images, rings), with the norm of each code."""
-        return np.sqrt(np.stack([np.abs((codes @ ring * codes).sum(axis=1)) for ring in self._rings], axis=1))
+        energies = [np.abs((codes @ ring * codes).sum(axis=1)) for ring in self._rings]
+        return np.asarray(np.sqrt(np.stack(energies, axis=1)))
 
     def colour_moments(self, codes: np.ndarray) -> np.ndarray:
         """(images, channels * channels), with at most the squared norm of each code."""

@@ -17,13 +17,13 @@ from collections.abc import Iterable
 
 from scipy.special import betaincinv
 
-from degan.storage.runs.attacks import CONTROL, Counts, Finding
+from degan.storage.runs.attacks import CONTROL, AttackFinding, Counts
 
 # The chance that any limit of a run is wrong.
 RISK = 0.05
 
 
-def proven(findings: Iterable[Finding], delta: float) -> tuple[float, str] | None:
+def proven(findings: Iterable[AttackFinding], delta: float) -> tuple[float, str] | None:
     """The largest epsilon that is proven at `delta`, and the attack's name; None if no finding has counts."""
     tried = [
         (finding.counts, " ".join(filter(None, (finding.attack, finding.case))))

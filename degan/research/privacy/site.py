@@ -10,8 +10,8 @@ import msgspec
 import numpy as np
 import xxhash
 
-from degan.data.base import at_once
-from degan.data.dataset_summary import Found
+from degan.data.base import batch_size_for
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.shard import Shard
 from degan.data.sources import dataset
@@ -29,7 +29,7 @@ BATCH_SIZE = 128
 LINE_S = 30.0
 
 
-class Site:
+class PrivateSite:
     """The only path from a worker's data to a message.
 
     Args:
@@ -49,7 +49,7 @@ class Site:
         worker: int,
         recipe: PrivateRecipe,
         shard: Shard,
-        found: Found,
+        found: DatasetSummary,
         history: History | None,
     ):
         privacy, source = settings.privacy, shard.source
@@ -108,7 +108,7 @@ class Site:
         shard = self._shard
         rows = []
         next_line_s = time.monotonic() + LINE_S
-        size = at_once(BATCH_SIZE, shard.source.sample_shape)
+        size = batch_size_for(BATCH_SIZE, shard.source.sample_shape)
         for start in range(0, len(shard), size):
             if time.monotonic() > next_line_s:
                 log.info("starting: computing the features, %d of %d images", start, len(shard))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from degan.runtime.connect import limits
-from degan.runtime.needs import Needs, entry_bytes, float_bytes
+from degan.runtime.requirements import Requirements, entry_bytes, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.codecs import build_codec
@@ -71,7 +71,7 @@ def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
     )
 
 
-def needs(settings: Experiment, learner: Learner) -> Needs:
+def needs(settings: Experiment, learner: Learner) -> Requirements:
     """The requirements of a worker: a full outbox, and the state for one joiner."""
     layout = layout_of(settings, learner)
     options = options_of(settings, layout)
@@ -85,7 +85,7 @@ def needs(settings: Experiment, learner: Learner) -> Needs:
     if layout.may_be_whole and not layout.codec.is_exact:
         # Absolute values, unlike differences, are sent raw: each part once, at the beginning or after a loss.
         outbox_bytes += 4 * learner.size
-    return Needs(
+    return Requirements(
         outbox_bytes=outbox_bytes,
         state_bytes=float_bytes(learner.sizes) + float_bytes(shared_vectors),
         step_bytes=sum(payloads_of(layout.schedule.slice(1).size, layout.codec)),

@@ -28,17 +28,17 @@ from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.needs import Needs
 from degan.runtime.on_all import exchange_options
 from degan.runtime.on_all.exchange_options import layout_of, options_of
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, rehearse
+from degan.runtime.requirements import Requirements
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.device_vector import DeviceVector
 from degan.training.protocol import Learner, Vectors
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.exchange.exchange import Exchange
 from peers.exchange.remote import Vector
 from peers.types import Cursor
@@ -101,7 +101,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return cls(context, connect(context))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         check_exchange(settings, learner, rehearse(settings, learner))
         return exchange_options.needs(settings, learner)
 

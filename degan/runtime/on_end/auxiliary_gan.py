@@ -21,7 +21,7 @@ from degan.training.schedule import share
 RANDOM = "random."
 
 
-class Beside:
+class AuxiliaryGan:
     """Trains the auxiliary GAN.
 
     Args:

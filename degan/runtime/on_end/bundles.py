@@ -40,14 +40,14 @@ from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED
 from degan.training.names import BUFFERS, split
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import is_carrier
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.codecs.base import Codec, round_off
 from peers.errors import BusError, MessageError
 from peers.session.session import names
 from peers.session.states import FACTS, fetch_state, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 from peers.vectors.reduce import weighted_sum
 from peers.wire.layout import WholeVectors
 
@@ -168,7 +168,7 @@ class Bundles:
 
     def _note(self, more: dict[str, Any]) -> None:
         self._record = {"digest": digest_of(self._context)} | more
-        write_whole(self._folder / RECORD, json.dumps(self._record))
+        write_atomically(self._folder / RECORD, json.dumps(self._record))
 
     def own(self) -> Bundle:
         """Our bundle. Raises UsageError: it cannot be read."""
@@ -275,7 +275,7 @@ class Bundles:
 
     def _take(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
         """The bundle of a worker; None while it is not there. Raises BusError, MessageError, BundleError."""
-        found = fetch_state(bus, self._on_board, peer, Sought(incarnation, 0, None, BOARD))
+        found = fetch_state(bus, self._on_board, peer, RoundQuery(incarnation, 0, None, BOARD))
         context = self._context
         if found is None:
             return None

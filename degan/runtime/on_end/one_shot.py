@@ -18,18 +18,18 @@ from degan.research.one_shot.pool import FOLDER as POOL
 from degan.research.one_shot.stages import Stages
 from degan.runtime.context import Context
 from degan.runtime.mode import Arrays
-from degan.runtime.needs import Needs
-from degan.runtime.on_end.auxiliary_gan import Beside
+from degan.runtime.on_end.auxiliary_gan import AuxiliaryGan
 from degan.runtime.on_end.bundles import BundleLayout
 from degan.runtime.on_end.runner import EndRunner
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.requirements import Requirements
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import names
 from degan.training.names import AVERAGE
 from degan.training.protocol import Learner
 from degan.utils.command_names import resume_option
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 
 
 class Distillation:
@@ -83,11 +83,11 @@ class OneShotRunner(EndRunner):
     def __init__(self, context: Context, bus: Bus | None, record: dict[str, Any], rehearsal: Rehearsal | None = None):
         super().__init__(context, bus, record, rehearsal)
         pair = pair_of(context.settings, context.learner, context.worker)
-        self._beside = None if pair is None else Beside(context.settings, pair, context.log)
+        self._beside = None if pair is None else AuxiliaryGan(context.settings, pair, context.log)
         self.driver.provide(distillation=Distillation(context, bus))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
         """A worker's bundle, and the images that it makes for the other students."""
         needed = super().needs(settings, learner, rehearsal)
         mode = settings.mode_as(OneShot)

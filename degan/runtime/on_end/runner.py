@@ -20,15 +20,15 @@ from degan.runtime.connect import agreement, limits
 from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.needs import Needs, float_bytes
 from degan.runtime.on_end.bundles import BundleLayout, Bundles, record_of
 from degan.runtime.peer_runner import connect
 from degan.runtime.rehearsal import Rehearsal, rehearse, returned
+from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import UnreachableError
 from peers.options import Options
 from peers.wire.layout import payloads_of
@@ -78,12 +78,12 @@ class EndRunner(AloneRunner):
         return cls(context, bus, record, rehearsal)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
         """A worker's bundle, which stays readable."""
         layout = cls.layout_of(settings, learner, rehearsal or rehearse(settings, learner))
         codec = build_codec(settings.mode_as(AtTheEnd).codec)
         size_bytes = sum(sum(payloads_of(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
-        return Needs(state_bytes=size_bytes, vector_bytes=4 * learner.size)
+        return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)
 
     @classmethod
     def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:

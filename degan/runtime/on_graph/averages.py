@@ -20,11 +20,11 @@ import numpy as np
 
 from degan.algorithms import Received, Vectors
 from degan.errors import UsageError
-from degan.runtime.needs import Needs, float_bytes
 from degan.runtime.on_graph.balance import Balance
-from degan.runtime.on_graph.channel import Boards, Channel, Parts
+from degan.runtime.on_graph.channel import Boards, Channel, VectorParts
 from degan.runtime.on_graph.outgoing_pipeline import clip_of, state_to_send
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, Zip
@@ -36,8 +36,8 @@ from degan.utils.seeds import spawn_seed
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import kept_rounds
 from peers.neighbours.sharing import MODEL
-from peers.neighbours.states import State
-from peers.neighbours.weighing import Taken
+from peers.neighbours.states import NeighbourState
+from peers.neighbours.weighing import AcceptedStates
 from peers.vectors.churn import Churn
 from peers.vectors.graph import Graph
 
@@ -63,12 +63,12 @@ def is_direct(settings: Experiment, found: Rehearsal) -> bool:
     return True
 
 
-def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
+def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
     """The requirements of a worker: the rounds that its boards keep, and the state for one joiner."""
     mode = settings.mode_as(Gossip)
     layout = layout_of({name: Channel(settings, learner, name, size) for name, size in found.given.items()})
     boards = max(map(len, map(graph.ever, range(graph.workers)))) if is_direct(settings, found) else 1
-    return Needs(
+    return Requirements(
         outbox_bytes=boards * (kept_rounds(graph, mode.slack) + 1) * layout.state_bytes(),
         state_bytes=float_bytes(learner.sizes),
         step_bytes=found.exchanges * mode.averaging_rounds * layout.state_bytes(),
@@ -162,24 +162,24 @@ class Averages:
         self._newest = weakref.ref(received)
         return received
 
-    def _parts(self, vectors: Vectors) -> dict[str, Parts]:
+    def _parts(self, vectors: Vectors) -> dict[str, VectorParts]:
         return {name: self._channels[name].parts(vector) for name, vector in vectors.items()}
 
-    def _released(self, step: int, index: int, vectors: Vectors) -> dict[str, Parts]:
+    def _released(self, step: int, index: int, vectors: Vectors) -> dict[str, VectorParts]:
         """The vectors as they may leave: clipped, changed by an attack, with noise."""
         return {
             name: parts._replace(values=self._channels[name].release(step, index, parts.values))
             for name, parts in self._parts(vectors).items()
         }
 
-    def _whole_vectors(self, vectors: dict[str, Parts]) -> dict[str, np.ndarray]:
+    def _whole_vectors(self, vectors: dict[str, VectorParts]) -> dict[str, np.ndarray]:
         """A state for one neighbour alone."""
         found: dict[str, np.ndarray] = {}
         for name, parts in vectors.items():
             found |= self._channels[name].whole(parts)
         return found
 
-    def _averaged(self, step: int, index: int, own: dict[str, Parts]) -> Received:
+    def _averaged(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
         """The rounds of one exchange."""
         previous = own
         weight = 1.0
@@ -201,7 +201,9 @@ class Averages:
             previous, own = own, mixed
         return Received(received.weights, received.ages, received.__getitem__, lambda name: own[name].joined().copy())
 
-    def _post(self, step: int, index: int, own: dict[str, Parts]) -> tuple[dict[str, Parts], dict[str, np.ndarray]]:
+    def _post(
+        self, step: int, index: int, own: dict[str, VectorParts]
+    ) -> tuple[dict[str, VectorParts], dict[str, np.ndarray]]:
         """Post our state, separately for each neighbour if the noise requires that.
 
         Returns:
@@ -216,8 +218,8 @@ class Averages:
         return own, {name: offer.public for name, offer in offers.items()}
 
     def _post_apart(
-        self, step: int, index: int, own: dict[str, Parts], noise: Zip
-    ) -> tuple[dict[str, Parts], dict[str, np.ndarray]]:
+        self, step: int, index: int, own: dict[str, VectorParts], noise: Zip
+    ) -> tuple[dict[str, VectorParts], dict[str, np.ndarray]]:
         """As `_post`, with the noises of `zip`."""
         graph, me = self._graph, self._me
         receivers = [*graph.readers(me, self.round), *([me] if noise.own_noise else [])]
@@ -235,14 +237,14 @@ class Averages:
         own = {name: parts._replace(values=hidden[name].get(me, parts.values)) for name, parts in own.items()}
         return own, {name: parts.values for name, parts in own.items()}
 
-    def _take(self, step: int, own: dict[str, Parts], public: dict[str, np.ndarray]) -> Received:
+    def _take(self, step: int, own: dict[str, VectorParts], public: dict[str, np.ndarray]) -> Received:
         """The neighbours' states of this round, with ours."""
         absent: Collection[int] = self._churn.absent(step) if self._mode.dropout.rate else ()
         if self._me in absent:
             absent = range(self._workers)
         read: dict[int, dict[str, np.ndarray]] = {}
 
-        def look(peer: int, state: State) -> np.ndarray:
+        def look(peer: int, state: NeighbourState) -> np.ndarray:
             read[peer] = {name: channel.read(peer, state) for name, channel in self._channels.items()}
             return read[peer][self._first]
 
@@ -255,7 +257,7 @@ class Averages:
                 return {name: parts.joined().copy() for name, parts in own.items()}
             state = taken.states[worker]
             return {
-                name: Parts(read[worker][name], channel.statistics_of(state)).joined().copy()
+                name: VectorParts(read[worker][name], channel.statistics_of(state)).joined().copy()
                 for name, channel in self._channels.items()
             }
 
@@ -267,7 +269,7 @@ class Averages:
 
         return Received(taken.weights, self._ages(taken), vectors, mean)
 
-    def _record(self, recorder: Recorder, taken: Taken, read: dict[int, dict[str, np.ndarray]]) -> None:
+    def _record(self, recorder: Recorder, taken: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
         """Keep the models of the neighbours."""
         statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in taken.states.items()}
         recorder.write(
@@ -276,7 +278,7 @@ class Averages:
             {peer: vector for peer, vector in statistics.items() if vector.size},
         )
 
-    def _ages(self, taken: Taken) -> dict[int, int]:
+    def _ages(self, taken: AcceptedStates) -> dict[int, int]:
         """How many exchanges old each state is."""
         rounds = {worker: self.round - taken.states[worker].round for worker in taken.states}
         return {worker: -(-rounds.get(worker, 0) // self._mode.averaging_rounds) for worker in taken.weights}

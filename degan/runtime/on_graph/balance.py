@@ -23,11 +23,11 @@ from collections.abc import Callable, Collection, Mapping
 import numpy as np
 
 from degan.algorithms import Received
-from degan.runtime.on_graph.channel import Boards, Parts
+from degan.runtime.on_graph.channel import Boards, VectorParts
 from degan.settings.graph import kind_of
 from degan.settings.schema.modes.gossip import Gossip
-from peers.neighbours.states import State
-from peers.neighbours.weighing import Taken
+from peers.neighbours.states import NeighbourState
+from peers.neighbours.weighing import AcceptedStates
 from peers.vectors.graph import Graph
 
 # The extras of a state with the steps of the repairs. Two may be pending, in an even period and in an odd one.
@@ -84,11 +84,11 @@ class Balance:
         self._boards.post(round, vectors, {**(extras or {}), **repairs}, to)
 
     def take(
-        self, round: int, own: np.ndarray, read: Callable[[int, State], np.ndarray], absent: Collection[int]
-    ) -> Taken:
+        self, round: int, own: np.ndarray, read: Callable[[int, NeighbourState], np.ndarray], absent: Collection[int]
+    ) -> AcceptedStates:
         arrived: set[int] = set()
 
-        def noted(peer: int, state: State) -> np.ndarray:
+        def noted(peer: int, state: NeighbourState) -> np.ndarray:
             arrived.add(peer)
             return read(peer, state)
 
@@ -105,7 +105,7 @@ class Balance:
                 self._hear(state.extras, -(-round // self._rounds_a_step))
         return taken
 
-    def mix(self, taken: Taken, own: np.ndarray, name: str | None = None) -> np.ndarray:
+    def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:
         return self._boards.mix(taken, own, name)
 
     # --- repairs ------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class Balance:
             return False
         return self._is_symmetric or (self._has_shares and mode.codec == "raw")
 
-    def with_flows(self, step: int, received: Received, given: Mapping[str, Parts]) -> Received:
+    def with_flows(self, step: int, received: Received, given: Mapping[str, VectorParts]) -> Received:
         """The result of an exchange with its flows; `given` has our vectors as they have left, with their noise."""
         flow = functools.partial(self._flow, step, self._round, self._absent, self._missing, given)
         return received.with_flows(flow, functools.partial(self._repair_steps, step))
@@ -165,7 +165,7 @@ class Balance:
         round: int,
         absent: Collection[int],
         missing: Collection[int],
-        given: Mapping[str, Parts],
+        given: Mapping[str, VectorParts],
         received: Received,
         name: str,
     ) -> np.ndarray:

@@ -22,8 +22,8 @@ from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec
 from peers.neighbours import sharing
 from peers.neighbours.sharing import MODEL
-from peers.neighbours.states import State
-from peers.neighbours.weighing import Taken
+from peers.neighbours.states import NeighbourState
+from peers.neighbours.weighing import AcceptedStates
 from peers.vectors.reduce import is_finite
 
 STATISTICS = "statistics"
@@ -39,13 +39,13 @@ class Boards(Protocol):
     ) -> None: ...
 
     def take(
-        self, round: int, own: np.ndarray, read: Callable[[int, State], np.ndarray], absent: Collection[int]
-    ) -> Taken: ...
+        self, round: int, own: np.ndarray, read: Callable[[int, NeighbourState], np.ndarray], absent: Collection[int]
+    ) -> AcceptedStates: ...
 
-    def mix(self, taken: Taken, own: np.ndarray, name: str | None = None) -> np.ndarray: ...
+    def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray: ...
 
 
-class Parts(NamedTuple):
+class VectorParts(NamedTuple):
     """A vector in its two parts: all that is trained or computed, and the running statistics, which may be empty."""
 
     values: np.ndarray
@@ -91,7 +91,7 @@ class Channel:
         if not is_carrier(name):
             self._sharing = sharing.build(mode.share, self._border, codec, seed, worker)
         elif isinstance(mode.noise, NoNoise) and mode.averaging_rounds == 1:
-            self._sharing = sharing.Full(size, codec)
+            self._sharing = sharing.FullSharing(size, codec)
             attack = None
         else:
             raise UsageError(
@@ -105,9 +105,9 @@ class Channel:
             self.kinds[self._statistics] = size - self._border, build_codec("raw")
         self.release = Release(settings, name, worker, attack)
 
-    def parts(self, vector: np.ndarray) -> Parts:
+    def parts(self, vector: np.ndarray) -> VectorParts:
         """Views of the vector."""
-        return Parts(vector[: self._border], vector[self._border :])
+        return VectorParts(vector[: self._border], vector[self._border :])
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -139,22 +139,22 @@ class Channel:
 
     # --- one round ----------------------------------------------------------------------------
 
-    def offer(self, round: int, parts: Parts) -> sharing.Offer:
+    def offer(self, round: int, parts: VectorParts) -> sharing.SharingOffer:
         """The part of a state that is this vector's, with its statistics."""
         offer = self._sharing.offer(round, parts.values)
         vectors = {self._prefix + kind: vector for kind, vector in offer.vectors.items()}
         extras = {self._prefix + name: value for name, value in offer.extras.items()}
-        return sharing.Offer(vectors | self.exact(parts), extras, offer.public)
+        return sharing.SharingOffer(vectors | self.exact(parts), extras, offer.public)
 
-    def whole(self, parts: Parts) -> Vectors:
+    def whole(self, parts: VectorParts) -> Vectors:
         """The vector as it is, for a state of one neighbour alone."""
         return {self._prefix + MODEL: parts.values} | self.exact(parts)
 
-    def exact(self, parts: Parts) -> Vectors:
+    def exact(self, parts: VectorParts) -> Vectors:
         """The statistics by kind; empty where there are none."""
         return {self._statistics: parts.statistics} if parts.statistics.size else {}
 
-    def read(self, peer: int, state: State) -> np.ndarray:
+    def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         """The vector of a neighbour without its statistics. Raises KeyError, ValueError: the state is incomplete."""
         if self._statistics in self.kinds and not is_finite(state.vectors[self._statistics]):
             raise ValueError("the statistics are not finite")
@@ -166,11 +166,11 @@ class Channel:
         extras = {name.removeprefix(self._prefix): value for name, value in state.extras.items()}
         return self._sharing.read(peer, state._replace(vectors=mine, extras=extras))
 
-    def statistics_of(self, state: State) -> np.ndarray:
+    def statistics_of(self, state: NeighbourState) -> np.ndarray:
         """The statistics in a neighbour's state; empty where the vector has none."""
         return state.vectors.get(self._statistics, np.zeros(0, np.float32))
 
-    def mean(self, states: Boards, taken: Taken, own: Parts, public: np.ndarray, me: int) -> Parts:
+    def mean(self, states: Boards, taken: AcceptedStates, own: VectorParts, public: np.ndarray, me: int) -> VectorParts:
         """The vector after a round.
 
         Args:
@@ -180,5 +180,5 @@ class Channel:
         """
         mixed = self._sharing.move(own.values, public, states.mix(taken, public), taken.weights[me])
         if not own.statistics.size:
-            return Parts(mixed, own.statistics)
-        return Parts(mixed, states.mix(taken, own.statistics, self._statistics))
+            return VectorParts(mixed, own.statistics)
+        return VectorParts(mixed, states.mix(taken, own.statistics, self._statistics))

@@ -19,8 +19,8 @@ import numpy as np
 
 from degan.algorithms import DETAILS, Received, Vectors
 from degan.errors import UsageError
-from degan.runtime.needs import Needs, float_bytes
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
@@ -28,12 +28,12 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Counters, Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours, kept_rounds
-from peers.neighbours.parcels import Order, Parcels
-from peers.neighbours.states import State
+from peers.neighbours.parcels import Parcels, ParcelVersion
+from peers.neighbours.states import NeighbourState
 from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payloads_of
@@ -60,9 +60,9 @@ class NeighbourOffer(NamedTuple):
     versions: dict[str, int]
     vectors: dict[str, np.ndarray]
 
-    def order(self, peer: int, name: str) -> Order:
+    def order(self, peer: int, name: str) -> ParcelVersion:
         """The request for one vector of this neighbour."""
-        return Order(peer, name, self.incarnation, self.versions[name])
+        return ParcelVersion(peer, name, self.incarnation, self.versions[name])
 
 
 def graph_mode(settings: Experiment) -> Gossip | Cellular:
@@ -112,14 +112,14 @@ def kept_versions(graph: Graph, slack: int | None) -> int:
     return kept_rounds(graph, slack) + (slack or 0)
 
 
-def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
+def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
     """The requirements of a worker: its vectors in the versions that stay readable, and the state for one joiner."""
     mode = graph_mode(settings)
     parcels = parcels_of(learner, found.given)
     codecs = codecs_of(settings, parcels)
     all_bytes = sum(sum(payloads_of(size, codecs[name])) for name in parcels for size in parcels[name].values())
     offer_bytes = 4 * (len(parcels) + found.given.get(DETAILS, 0))
-    return Needs(
+    return Requirements(
         outbox_bytes=(kept_rounds(graph, mode.slack) + 1) * offer_bytes,
         state_bytes=(kept_versions(graph, mode.slack) + 1) * all_bytes + float_bytes(learner.sizes),
         step_bytes=found.exchanges * (all_bytes + offer_bytes),
@@ -219,7 +219,7 @@ class Offers:
         details = vectors.get(DETAILS, versions[:0])
         self._states.post(self.round, {OFFER: np.concatenate([versions, details])})
 
-    def _order(self, states: Mapping[int, State]) -> None:
+    def _order(self, states: Mapping[int, NeighbourState]) -> None:
         """Begin to read the vectors that are new here. A neighbour's sets are read one at a time."""
         orders = []
         for peer, state in states.items():

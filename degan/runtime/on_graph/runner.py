@@ -27,19 +27,19 @@ from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.needs import Needs
 from degan.runtime.on_graph import averages, offers
 from degan.runtime.on_graph.averages import Averages
 from degan.runtime.on_graph.offers import Offers, graph_mode
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, copied, rehearse, sizes_of
+from degan.runtime.requirements import Requirements
 from degan.runtime.training import Training
 from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, recorder_of
 from degan.training.protocol import Counters, Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
@@ -97,7 +97,7 @@ class GraphTransport(Protocol):
         """Release all resources."""
 
 
-def _needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Needs:
+def _needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
     of_way = offers.needs if found.is_offered else averages.needs
     return of_way(settings, learner, graph, found)
 
@@ -164,7 +164,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return cls(context, connect(context, near, later), graph, found, recorder)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         """The rounds that a worker's boards keep, and the state for one joiner."""
         found = rehearse(settings, learner)
         return _needs(settings, learner, graph_of(settings), found)

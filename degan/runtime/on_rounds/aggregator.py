@@ -22,15 +22,15 @@ import numpy as np
 
 from degan.algorithms import Received as Answers
 from degan.runtime.on_rounds.layout import has_scale
-from degan.runtime.on_rounds.selection import Choices, quorum
+from degan.runtime.on_rounds.selection import CohortPolicy, quorum
 from degan.runtime.rehearsal import Rehearsal, copied
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.training import names, scaling
-from peers.types import Received, Slice
+from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 
 
 class Aggregator(abc.ABC):
@@ -46,7 +46,7 @@ class Aggregator(abc.ABC):
         self.left_out: list[int] = []
 
     @abc.abstractmethod
-    def add(self, answer: Received) -> None:
+    def add(self, answer: PeerMessage) -> None:
         """Add a worker's answer and take ownership of its memory; other answers may still be in transit."""
 
     @abc.abstractmethod
@@ -74,8 +74,8 @@ class Aggregation(NamedTuple):
 
     settings: Experiment
     found: Rehearsal
-    screen: Screen
-    choices: Choices
+    screen: UpdateFilter
+    choices: CohortPolicy
     buffers: BufferPool
     log: Callable[[str], None] = lambda line: None
 
@@ -97,10 +97,10 @@ class PlainAggregator(Aggregator):
         self._has_scale = has_scale(aggregation.settings, aggregation.found)
         self._shared = shared
         self._quorum = quorum(self._mode.quorum, asked)
-        self._answers: dict[int, Received] = {}
+        self._answers: dict[int, PeerMessage] = {}
         self._weights: dict[int, float] = {}
 
-    def add(self, answer: Received) -> None:
+    def add(self, answer: PeerMessage) -> None:
         values, norm = answer.values, math.nan
         # An answer with an impossible exponent keeps the norm NaN.
         with contextlib.suppress(ValueError):

@@ -12,10 +12,10 @@ from degan.runtime.on_rounds.reminders import Reminders
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from peers.errors import LeaseExpiredError
 from peers.rounds.rounds import term_of
-from peers.types import Received
+from peers.types import PeerMessage
 
 # An announcement and its sender.
-Announced = tuple[int, Received]
+Announced = tuple[int, PeerMessage]
 
 # Rounds of a dead leader that a follower may have seen and the leader's successor has not.
 AHEAD = 3
@@ -43,11 +43,11 @@ class Announcements:
             self.note_leader(*found)
         return found
 
-    def await_end(self, step: int, tried: Received | None) -> Announced | None:
+    def await_end(self, step: int, tried: PeerMessage | None) -> Announced | None:
         """Wait for the result of `_end_of`, other than the unusable one in `tried`; None if this worker leads."""
         return self._await(lambda newest: self._end_of(step, tried, newest), f"the end of round {step}")
 
-    def _end_of(self, step: int, tried: Received | None, newest: Announced | None) -> Announced | None:
+    def _end_of(self, step: int, tried: PeerMessage | None, newest: Announced | None) -> Announced | None:
         """The announced end of this round, else its start in a new term, else an announcement of a later round."""
         ends = [
             (sender, received)
@@ -61,7 +61,7 @@ class Announcements:
         newest = _since(step, newest)
         return newest if newest and (newest[1].round > step or term_of(newest[1]) > self._state.own_term) else None
 
-    def note_leader(self, sender: int, received: Received) -> None:
+    def note_leader(self, sender: int, received: PeerMessage) -> None:
         """Note that another worker leads this round."""
         self._state.follow(sender, received)
         self.note(received)
@@ -79,7 +79,7 @@ class Announcements:
             is_off: ends the wait without an announcement.
         """
         found: list[Announced] = []
-        unanswered: list[Received] = []
+        unanswered: list[PeerMessage] = []
         first_s = self._link.settings.bus.lease_s if self._link.has_reminders else math.inf
         reminders = Reminders(self._me, first_s, self._rounds.session.send)
 
@@ -120,7 +120,7 @@ class Announcements:
 
     # --- what is announced --------------------------------------------------------------------
 
-    def note(self, received: Received) -> None:
+    def note(self, received: PeerMessage) -> None:
         """Adopt a leader's state of the whole run, so that this worker could continue as the leader."""
         fields = received.fields
         self._state.adopt(fields)

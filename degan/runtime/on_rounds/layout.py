@@ -14,10 +14,10 @@ from __future__ import annotations
 from degan.algorithms import OnRounds
 from degan.errors import UsageError
 from degan.runtime.driver import class_of
-from degan.runtime.needs import Needs, leader_outbox_bytes, leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.recovery import GIVEN
 from degan.runtime.rehearsal import Rehearsal
+from degan.runtime.requirements import Requirements, leader_outbox_bytes, leaders_of
 from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
@@ -135,7 +135,7 @@ def peers_of(settings: Experiment, worker: int) -> tuple[int, ...]:
     return tuple(peer for peer in range(settings.workers) if peer != worker and (follows_all or peer in leaders))
 
 
-def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Needs:
+def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Requirements:
     """The requirements of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
     layout = RoundLayout(bytes(8), kinds_of(settings, learner, found), states=states_of(settings, learner, found))
     sizes = {name: layout.on_boards.payload_bytes(name) for name in layout.states}
@@ -145,7 +145,7 @@ def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Needs:
     round_bytes = sizes.pop(ASKED, sizes[MODEL])
     states = KEPT["round_end"] + (KEPT_STATES if found.asked else 0)
     boards_bytes = KEPT["round_start"] * round_bytes + states * sum(sizes.values())
-    return Needs(
+    return Requirements(
         outbox_bytes=leader_outbox_bytes(layout, streams) + boards_bytes,
         step_bytes=round_bytes,
         vector_bytes=4 * learner.size,

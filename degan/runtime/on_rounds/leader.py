@@ -21,8 +21,8 @@ from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.settings.script import holds_rounds_open
-from peers.rounds.rounds import Awaited, term_of
-from peers.types import Received
+from peers.rounds.rounds import AwaitedAnswers, term_of
+from peers.types import PeerMessage
 
 # How many times as long as the leader a member may take to evaluate.
 SLOWER = 20
@@ -54,7 +54,7 @@ class Gathered(NamedTuple):
     """
 
     aggregator: Aggregator
-    messages: dict[int, Received]
+    messages: dict[int, PeerMessage]
     losses: dict[str, float]
     is_unheard: bool
 
@@ -145,7 +145,7 @@ class Leader:
         aggregator = self._aggregation.begin(self._shared.model, len(round.cohort))
         awaited = self._awaited(round)
         if own is not None:
-            aggregator.add(Received("result", self._me, "", round.step, values=own))
+            aggregator.add(PeerMessage("result", self._me, "", round.step, values=own))
         answered = self._rounds.gather(awaited, aggregator.add)
         while (returned := self._await_return(awaited, answered)) is not None:
             answered |= self._rounds.gather(returned, aggregator.add)
@@ -155,13 +155,13 @@ class Leader:
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes("result"))
         return Gathered(aggregator, dict(sorted(answered.items())), losses, bool(awaited.senders) and not answered)
 
-    def _declined(self, awaited: Awaited, answered: Collection[int]) -> list[int]:
+    def _declined(self, awaited: AwaitedAnswers, answered: Collection[int]) -> list[int]:
         """The members without an answer that have said that none will come."""
         absent = [worker for worker in awaited.senders if worker not in answered]
         messages = [self._rounds.messages.get(DECLINE, worker, awaited.round) for worker in absent]
         return [one.sender for one in messages if one is not None and term_of(one) == self._state.term]
 
-    def _await_return(self, awaited: Awaited, answered: Collection[int]) -> Awaited | None:
+    def _await_return(self, awaited: AwaitedAnswers, answered: Collection[int]) -> AwaitedAnswers | None:
         """The answers that may still come, once `bus.min_peers` are back; None where the round needs no more."""
         settings, roster, step = self._link.settings, self._rounds.roster, awaited.round
         settled = {*answered, *self._declined(awaited, answered)}
@@ -225,7 +225,7 @@ class Leader:
         self._rounds.roster.until(look, lambda: "workers that take part")
         return live
 
-    def _awaited(self, round: Round) -> Awaited:
+    def _awaited(self, round: Round) -> AwaitedAnswers:
         """After this worker's own part of a round: the others' answers."""
         step, cohort, began_s, deadline_s, _ = round
         own_s = time.monotonic() - began_s
@@ -237,7 +237,7 @@ class Leader:
         # Peers that are all silent may be dead, which only their leases show.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
         others = [worker for worker in cohort if worker != self._me]
-        return Awaited("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)
+        return AwaitedAnswers("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)
 
     def _discard(self, step: int) -> None:
         """Drop the round of a worker that no longer leads."""

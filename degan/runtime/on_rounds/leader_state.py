@@ -18,12 +18,12 @@ from typing import Any
 
 from degan.runtime.on_rounds.peer_fields import whole
 from degan.runtime.on_rounds.recovery import version_of
-from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.selection import CohortPolicy
 from peers.errors import MessageError
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import term_of
-from peers.types import Received
+from peers.types import PeerMessage
 
 
 class LeaderState:
@@ -45,12 +45,12 @@ class LeaderState:
         paused_s: when this worker's newest sync point began to evaluate and to save (monotonic).
     """
 
-    def __init__(self, me: int, leadership: Leadership, deadline: Deadline, choices: Choices):
+    def __init__(self, me: int, leadership: Leadership, deadline: AdaptiveDeadline, choices: CohortPolicy):
         self._me, self._leadership, self._deadline, self._choices = me, leadership, deadline, choices
         self.step = self.asked = self.void_rounds = 0
         self.leader: int | None = None
         self.own_term = math.inf
-        self.newest: Received | None = None
+        self.newest: PeerMessage | None = None
         self.answered: int | None = None
         self.stop_at: int | None = None
         self.joined_at: int | None = None
@@ -86,7 +86,7 @@ class LeaderState:
 
     # --- as a follower ------------------------------------------------------------------------
 
-    def follow(self, sender: int, received: Received) -> None:
+    def follow(self, sender: int, received: PeerMessage) -> None:
         """Another worker leads this round."""
         self.leader = sender
         self.own_term = term_of(received)
@@ -103,7 +103,7 @@ class LeaderState:
         if isinstance(deadline_s, int | float) and math.isfinite(deadline_s):
             self._deadline.suggest(deadline_s)
 
-    def note_start(self, message: Received) -> list[int]:
+    def note_start(self, message: PeerMessage) -> list[int]:
         """Adopt the start of a round; returns its cohort. Raises MessageError."""
         cohort, sampled = message.fields.get("cohort"), message.fields.get("sampled")
         if not isinstance(cohort, list) or not all(isinstance(worker, int) for worker in cohort):

@@ -12,8 +12,8 @@ from degan.settings.script import LONGEST_PASS_S
 from degan.storage.runs import outgoing
 from peers.errors import LeaseExpiredError
 from peers.rounds.layout import RoundLayout
-from peers.rounds.rounds import Rounds
-from peers.session.meet import Rendezvous
+from peers.rounds.rounds import LeaderRounds
+from peers.session.rendezvous import Rendezvous
 
 
 class DesertedError(Exception):
@@ -48,7 +48,7 @@ class Link:
     me: int
     rehearsal: Rehearsal
     layout: RoundLayout
-    rounds: Rounds
+    rounds: LeaderRounds
     rendezvous: Rendezvous
     log: Callable[[str], None]
     predicted: Traffic = field(default_factory=Traffic)

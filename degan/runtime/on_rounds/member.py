@@ -20,7 +20,7 @@ from degan.storage.runs import outgoing
 from degan.training import scaling
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
-from peers.types import Received
+from peers.types import PeerMessage
 
 
 class Member:
@@ -46,7 +46,7 @@ class Member:
         self._has_scale = has_scale(link.settings, link.rehearsal)
         self._attack = attack
 
-    def follow(self, sender: int, received: Received, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+    def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Do this worker's part in a round that another worker has announced; returns the losses."""
         step = received.round
         asked = None
@@ -75,10 +75,10 @@ class Member:
         self._swaps.wait(step)
         return losses
 
-    def _stay_out(self, sender: int, received: Received) -> None:
+    def _stay_out(self, sender: int, received: PeerMessage) -> None:
         """This worker gives no answer to a round, which its leader learns at the deadline."""
 
-    def _take_part(self, sender: int, received: Received, cohort: list[int], asked: Vectors) -> dict[str, float]:
+    def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Answer a leader, and then pass a network on if the leader asks for that; returns the losses."""
         step = received.round
         incarnations = self._rounds.roster.incarnations()

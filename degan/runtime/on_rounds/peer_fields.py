@@ -8,7 +8,7 @@ from typing import Any, TypeGuard
 
 from peers.errors import MessageError
 from peers.rounds.rounds import term_of
-from peers.types import Received
+from peers.types import PeerMessage
 
 MAX_COUNT = 2**48  # The bound of samples, rounds and terms.
 MAX_CLASSES = 2**16
@@ -52,13 +52,13 @@ def plain_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def mean_losses(messages: dict[int, Received], names: Sequence[str]) -> dict[str, float]:
+def mean_losses(messages: dict[int, PeerMessage], names: Sequence[str]) -> dict[str, float]:
     """The losses of a leader that does not train: the mean of the named losses over the answers that have all."""
     rows = [message.extras for message in messages.values() if set(names) <= message.extras.keys()]
     return {name: sum(row[name] for row in rows) / len(rows) for name in names if rows}
 
 
-def answer_extras(announcement: Received, losses: dict[str, float]) -> dict[str, float]:
+def answer_extras(announcement: PeerMessage, losses: dict[str, float]) -> dict[str, float]:
     """The extras of an answer to a round: the losses, and the term, which ties the answer to its leader."""
     return {"term": float(term_of(announcement))} | {k: v for k, v in losses.items() if math.isfinite(v)}
 

@@ -19,9 +19,9 @@ import numpy as np
 from degan.runtime.on_rounds.peer_fields import is_count
 from peers.codecs.base import as_bytes
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
-from peers.rounds.rounds import Rounds
-from peers.session.meet import Rendezvous, Start
-from peers.types import Received
+from peers.rounds.rounds import LeaderRounds
+from peers.session.rendezvous import Rendezvous, Start
+from peers.types import PeerMessage
 
 # The term of the leader that made a model, and the round.
 Version = tuple[int, int]
@@ -39,7 +39,7 @@ class Recall:
         log: called with each log line.
     """
 
-    def __init__(self, rounds: Rounds, log: Callable[[str], None]):
+    def __init__(self, rounds: LeaderRounds, log: Callable[[str], None]):
         self._rounds, self._messages, self._log = rounds, rounds.messages, log
         self._roster = rounds.roster
 
@@ -72,7 +72,7 @@ class Recall:
                 return received.values
         return None
 
-    def _ask(self, worker: int, patience_s: float) -> Received | None:
+    def _ask(self, worker: int, patience_s: float) -> PeerMessage | None:
         incarnation = self._roster.peers[worker].incarnation
         self._messages.take_newest(GIVEN, worker)
         self._rounds.session.send(worker, WANT, 0, {})
@@ -95,7 +95,7 @@ def digest_of(model: np.ndarray) -> str:
     return hashlib.sha256(as_bytes(model)).hexdigest()
 
 
-def version_of(message: Received) -> Version:
+def version_of(message: PeerMessage) -> Version:
     """The model that an announcement names. Raises MessageError."""
     found = message.fields.get("model")
     if not isinstance(found, list) or len(found) != 2 or not all(map(is_count, found)):
@@ -104,16 +104,16 @@ def version_of(message: Received) -> Version:
 
 
 def join(
-    rounds: Rounds,
+    rounds: LeaderRounds,
     rendezvous: Rendezvous,
     start: Start,
     own: int,
     steps: int,
     patience_s: float,
     may_lead: bool,
-    catch_up: Callable[[int, Received], None],
+    catch_up: Callable[[int, PeerMessage], None],
     log: Callable[[str], None],
-) -> tuple[int, Received | None]:
+) -> tuple[int, PeerMessage | None]:
     """Find the round of the other workers.
 
     Args:
@@ -133,8 +133,8 @@ def join(
     """
     leadership, roster = rounds.leadership, rounds.roster
     leadership.raise_term(start.term)
-    tried: Received | None = None
-    found: tuple[int, Received] | None = None
+    tried: PeerMessage | None = None
+    found: tuple[int, PeerMessage] | None = None
     until_s = time.monotonic() + patience_s
 
     def is_left_alone() -> bool:
@@ -144,7 +144,7 @@ def join(
             peer not in live or now[peer] != incarnation for peer, incarnation in start.incarnations.items()
         )
 
-    def announced() -> tuple[int, Received] | None:
+    def announced() -> tuple[int, PeerMessage] | None:
         newest = rounds.newest()
         if newest is None or newest[1] is tried:
             return None

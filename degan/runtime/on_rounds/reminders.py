@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from peers.rounds.rounds import term_of
-from peers.types import Received
+from peers.types import PeerMessage
 
 DECLINE = "decline"
 
@@ -31,14 +31,14 @@ class Reminders:
         self._me, self._pause_s, self._send, self._now = me, first_s, send, now
         self._due_s = now() + first_s
 
-    def is_due(self, newest: Received | None) -> bool:
+    def is_due(self, newest: PeerMessage | None) -> bool:
         """Whether to remind the sender of the newest announcement, which this worker is not going to answer."""
         if newest is None or newest.kind != "round_start" or self._now() < self._due_s:
             return False
         cohort = newest.fields.get("cohort")
         return isinstance(cohort, list) and self._me in cohort
 
-    def send(self, announcement: Received) -> None:
+    def send(self, announcement: PeerMessage) -> None:
         self._send(announcement.sender, DECLINE, announcement.round, {"term": term_of(announcement)})
         self._pause_s *= 2
         self._due_s = self._now() + self._pause_s

@@ -47,7 +47,6 @@ from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.needs import Needs, leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.announcements import Announcements
 from degan.runtime.on_rounds.layout import (
@@ -69,6 +68,7 @@ from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.peer_runner import PeerRunner, connect
 from degan.runtime.rehearsal import Rehearsal, rehearse
+from degan.runtime.requirements import Requirements, leaders_of
 from degan.runtime.secure_sum import sites
 from degan.runtime.secure_sum.aggregator import SEED
 from degan.runtime.secure_sum.before_training import MaskedSumOverSites
@@ -85,17 +85,17 @@ from degan.storage.runs import outgoing
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Rounds, term_of
-from peers.session.meet import Start
-from peers.types import Received
+from peers.rounds.rounds import LeaderRounds, term_of
+from peers.session.rendezvous import Start
+from peers.types import PeerMessage
 
 
-class RoundsRunner(PeerRunner[Rounds]):
+class RoundsRunner(PeerRunner[LeaderRounds]):
     """See `degan.runtime.mode.Mode`.
 
     Args:
@@ -176,7 +176,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         is_secure = settings.privacy.has_secure_sum
         maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
-        rounds = Rounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
+        rounds = LeaderRounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
 
         # A worker that may lead follows all others.
         follows_all = len(leaders) == settings.workers
@@ -197,7 +197,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         return cls(context, connect(context, peers_of(context.settings, context.worker)), found)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Needs:
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         return needs_of(settings, learner, rehearse(settings, learner))
 
     # --- beginning ----------------------------------------------------------------------------
@@ -248,13 +248,13 @@ class RoundsRunner(PeerRunner[Rounds]):
             self._announcements.note(received)
             self.synchronise(step)
 
-    def _is_awaited(self, announcement: Received) -> bool:
+    def _is_awaited(self, announcement: PeerMessage) -> bool:
         """Whether this is the round in which the former incarnation has ended, and its leader holds it open."""
         is_next = announcement.kind == "round_start" and announcement.round == self._state.step + 1
         cohort = announcement.fields.get("cohort")
         return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
 
-    def _catch_up(self, sender: int, received: Received) -> None:
+    def _catch_up(self, sender: int, received: PeerMessage) -> None:
         """Fetch the state to begin in the middle of a run, after this announcement. Raises one of `MISSED`."""
         if self._link.may_lead:
             self._shared.read(received)
@@ -320,7 +320,7 @@ class RoundsRunner(PeerRunner[Rounds]):
         return has_model
 
     def _share_model(self, step: int) -> bool:
-        tried: Received | None = None
+        tried: PeerMessage | None = None
         while True:
             found = self._announcements.await_end(step, tried)
             if found is None:
@@ -426,12 +426,12 @@ class RoundsRunner(PeerRunner[Rounds]):
         self._swaps.load_plain(values)
 
 
-def deadline_of(settings: Experiment) -> Deadline:
+def deadline_of(settings: Experiment) -> AdaptiveDeadline:
     """The deadline of a run's rounds, before the first answer."""
     deadline = in_rounds(settings.mode).deadline
     training_s = optional(settings.mode).local_time_s or 0.0
     # Most answers come right after the time of training; a slow site's last step and its upload take longer.
-    return Deadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
+    return AdaptiveDeadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
 
 
 def stragglers(settings: Experiment) -> dict[int, int]:

@@ -1,4 +1,4 @@
-"""The cohort of a round, and the weight of each answer: pure functions, and `Choices`, which supplies their inputs.
+"""A round's cohort and the weight of each answer: pure functions, and `CohortPolicy`, which supplies their inputs.
 
 How balanced sampling works: for each class, the leader counts the samples that all cohorts so far have held. The
 leader fills a cohort one worker at a time: it picks the class that has been seen least, and adds the next worker that
@@ -31,7 +31,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.optional import optional
 from degan.utils.seeds import spawn_seed
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 
 Weighting = Literal["uniform", "size", "kl"]
 Scheme = Literal["exp", "linear", "dirac"]
@@ -307,7 +307,7 @@ def _sizes(workers: list[int], sizes: Mapping[int, int]) -> np.ndarray:
     return np.array([sizes[worker] for worker in workers], dtype=np.float64)
 
 
-class Choices:
+class CohortPolicy:
     """The choices of a leader. No I/O.
 
     Args:
@@ -376,7 +376,7 @@ class Choices:
         return step % max(1, round(every * epoch)) == 0
 
 
-class Cohort(Choices):
+class Cohort(CohortPolicy):
     """The choices of a leader that fetches the others' metadata.
 
     Args:

@@ -32,7 +32,7 @@ from degan.settings.schema.modes import in_rounds
 from degan.training import names
 from peers.codecs.base import round_off
 from peers.session.states import Vectors
-from peers.types import Received
+from peers.types import PeerMessage
 
 # In a checkpoint: the networks with which this worker answers next.
 OWN = "trained"
@@ -230,7 +230,7 @@ class SharedVectors(HeldVectors):
         self._post("round_start", step, {ASKED: question}, KEPT["round_start"])
         return self.split(question, self._found.asked)
 
-    def read_asked(self, received: Received) -> Vectors:
+    def read_asked(self, received: PeerMessage) -> Vectors:
         """As a member of the cohort: what a round asks. Raises one of `MISSED`."""
         if self._found.asked is None:
             self.read(received)
@@ -254,7 +254,7 @@ class SharedVectors(HeldVectors):
         """Whether this worker reads the shared vectors of a round only because it may lead."""
         return self._may_lead and self._standby != "on_demand" and (self.is_apart or step % self._standby == 0)
 
-    def read(self, received: Received) -> None:
+    def read(self, received: PeerMessage) -> None:
         """Read and adopt the shared vectors of an announcement. Raises one of `MISSED`."""
         version = version_of(received)
         is_start = received.kind == "round_start"
@@ -273,7 +273,7 @@ class SharedVectors(HeldVectors):
             self._read_state(received, received.kind, received.round)
         self.receipts.adopt(received.fields, version[1])
 
-    def _holds(self, received: Received) -> bool:
+    def _holds(self, received: PeerMessage) -> bool:
         """Whether this worker has the shared vectors that an announcement names."""
         return version_of(received) == self.version
 
@@ -282,7 +282,7 @@ class SharedVectors(HeldVectors):
         self.receipts.settle(self.receipts.fields())
 
     def _look_up(
-        self, received: Received, board: str, round: int, wanted: Collection[str]
+        self, received: PeerMessage, board: str, round: int, wanted: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
         return self._rounds.look_up(received, board, round, wanted)
 
@@ -321,7 +321,7 @@ class SharedVectors(HeldVectors):
             moments = names.joined({name: vectors[name] for name in self._moment_names})
             self._post(f"{board}.{MOMENTS}", step, {MOMENTS: moments}, kept)
 
-    def _read_state(self, received: Received, board: str, round: int) -> None:
+    def _read_state(self, received: PeerMessage, board: str, round: int) -> None:
         """The inverse of `_post_state`. Raises one of `MISSED`."""
         version = version_of(received)
         steps = whole(received.fields, "steps")
@@ -345,7 +345,7 @@ class SharedVectors(HeldVectors):
 
     # --- a successor --------------------------------------------------------------------------
 
-    def take_over(self, newest: Received | None, step: int, term: int, patience_s: float) -> int:
+    def take_over(self, newest: PeerMessage | None, step: int, term: int, patience_s: float) -> int:
         """Before this worker leads: get the newest shared vectors; returns how many rounds of training are lost.
 
         Args:
@@ -361,7 +361,7 @@ class SharedVectors(HeldVectors):
             self._post_for_later()
         return lost
 
-    def _get(self, newest: Received, patience_s: float) -> int:
+    def _get(self, newest: PeerMessage, patience_s: float) -> int:
         version = version_of(newest)
         try:
             # The leader's node may have outlived it.

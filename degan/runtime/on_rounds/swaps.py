@@ -30,7 +30,7 @@ from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.errors import MessageError, StalledError
-from peers.types import Received
+from peers.types import PeerMessage
 
 # The kinds of a joiner's request, a small map, and of a network.
 WANT = "want_network"
@@ -163,7 +163,7 @@ class Swaps:
         self.givers[received.sender] += 1
         self._end(incoming)
 
-    def _come(self, incoming: IncomingSwap) -> Received | None:
+    def _come(self, incoming: IncomingSwap) -> PeerMessage | None:
         return self._messages.get(SWAP, incoming.sender, incoming.round)
 
     def _is_lost(self, incoming: IncomingSwap) -> bool:
@@ -209,7 +209,7 @@ class Swaps:
         self._log(f"nobody has given its {self.network}; continuing with the one that this worker has")
 
     def _ask(self, giver: int, round: int, token: int, until_s: float) -> bool:
-        def given() -> Received | None:
+        def given() -> PeerMessage | None:
             received = self._messages.get(SWAP, giver)
             return received if received is not None and received.extras.get("token") == token else None
 
@@ -260,7 +260,7 @@ class Swaps:
         self._rounds.session.send(peer, SWAP, round, names.joined(vectors), said | extras)
         self._predicted.add(sent_bytes=self._bytes)
 
-    def _load(self, message: Received) -> None:
+    def _load(self, message: PeerMessage) -> None:
         self._predicted.add(received_bytes=self._bytes)
         what = f"the {self.network} after round {message.round}"
         counts = counters(message.extras, self._learner.state(self._names)[1], what)

@@ -14,7 +14,7 @@ from degan.runtime.secure_sum.contract import MeansOnly
 from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.runtime.secure_sum.masks import Card, Mask
 from degan.utils.integer_vectors import NAME
-from peers.types import Received
+from peers.types import PeerMessage
 
 # The message kinds of a member's seed, and of its withdrawal from a round.
 SEED, DECLINE = "seed", "decline"
@@ -39,7 +39,7 @@ class SecureAggregator(Aggregator):
         self._round = 0
         self.summed: set[int] = set()
 
-    def add(self, answer: Received) -> None:
+    def add(self, answer: PeerMessage) -> None:
         self._round = answer.round
         if answer.kind == SEED:
             if isinstance(seed := answer.fields.get("seed"), bytes) and len(seed) == masks.SEED_BYTES:

@@ -21,10 +21,10 @@ from degan.runtime.secure_sum.masks import Card, Mask, sha256
 from degan.runtime.secure_sum.sites import Sites
 from degan.runtime.sums import VECTOR, SumOverSites
 from degan.training.summed import Summed, Total, digest_of
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 from peers.session.states import fetch_state, layout_of, post_state
-from peers.types import Sought
+from peers.types import RoundQuery
 
 BOARD = "masked_sums"
 LIMBS, FRACTION_BITS = 6, 96
@@ -115,7 +115,9 @@ class MaskedSumOverSites(SumOverSites):
 
     def _read_term(self, peer: int, digest: str) -> np.ndarray | None:
         try:
-            found = fetch_state(self._bus, self._masked_layout, peer, Sought(self._incarnations[peer], 0, None, BOARD))
+            found = fetch_state(
+                self._bus, self._masked_layout, peer, RoundQuery(self._incarnations[peer], 0, None, BOARD)
+            )
         except (BusError, MessageError):
             return None
         if found is None or found[1].get("cards") != digest:

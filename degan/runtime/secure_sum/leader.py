@@ -26,8 +26,8 @@ from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.runtime.secure_sum.masks import Attempt, Card
 from degan.runtime.secure_sum.member import ATTEMPT, SecureMember
 from degan.runtime.secure_sum.sites import Sites
-from peers.rounds.rounds import Awaited
-from peers.types import Received
+from peers.rounds.rounds import AwaitedAnswers
+from peers.types import PeerMessage
 
 
 class SecureLeader(Leader):
@@ -100,14 +100,14 @@ class SecureLeader(Leader):
         self._rounds.session.publish(ATTEMPT, step, {"term": self._state.own_term, ATTEMPT: plain, "is_open": is_open})
 
     def _collect(
-        self, round: Round, attempt: Attempt, cohort: list[int], awaited: Awaited
-    ) -> tuple[SecureAggregator, dict[int, Received]]:
+        self, round: Round, attempt: Attempt, cohort: list[int], awaited: AwaitedAnswers
+    ) -> tuple[SecureAggregator, dict[int, PeerMessage]]:
         """The sum of the vectors that have arrived for an attempt, and the messages of the others."""
         cards = {worker: self._cards[worker] for worker in cohort}
         aggregator = SecureAggregator(self._aggregation, self._encoding, cards, self._shared.asked_vectors())
         if self._me in cohort and self._member.masker.asked is not None:
             words = self._member.masked(attempt, round.step, round.cohort)
-            aggregator.add(Received(MASKED, self._me, "", round.step, values=words))
+            aggregator.add(PeerMessage(MASKED, self._me, "", round.step, values=words))
 
         awaited = self._of(attempt, MASKED, round.step, cohort, awaited.timeout_s)
         awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._grace_s)
@@ -119,13 +119,15 @@ class SecureLeader(Leader):
         """Give the aggregator the seeds of a complete attempt."""
         self._publish(step, attempt, is_open=True)
         if self._me in cohort:
-            aggregator.add(Received(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
+            aggregator.add(PeerMessage(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
         awaited = self._of(attempt, SEED, step, cohort, self._grace_s)
         seeds = self._rounds.gather(awaited, aggregator.add)
         self._rounds.messages.take(SEED, step)
         if missing := [str(worker) for worker in awaited.senders if worker not in seeds]:
             self._log(f"round {step}: the seed of worker {', '.join(missing)} is missing, so the sum stays closed")
 
-    def _of(self, attempt: Attempt, kind: str, step: int, cohort: list[int], timeout_s: float) -> Awaited:
+    def _of(self, attempt: Attempt, kind: str, step: int, cohort: list[int], timeout_s: float) -> AwaitedAnswers:
         others = [worker for worker in cohort if worker != self._me]
-        return Awaited(kind, step, others, timeout_s, self._incarnations, tag={ATTEMPT: attempt.tag}, refusal=DECLINE)
+        return AwaitedAnswers(
+            kind, step, others, timeout_s, self._incarnations, tag={ATTEMPT: attempt.tag}, refusal=DECLINE
+        )

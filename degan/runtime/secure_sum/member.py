@@ -17,7 +17,7 @@ from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedErro
 from degan.runtime.secure_sum.vectors import SecureVectors
 from degan.training import names
 from peers.rounds.rounds import term_of
-from peers.types import Received
+from peers.types import PeerMessage
 
 # The kind of a leader's call, for masked vectors or, with `is_open`, for seeds.
 ATTEMPT = "attempt"
@@ -83,7 +83,7 @@ class SecureMember(Member):
         told = [step, cohort, self._link.layout.fingerprint.hex()]
         return self.masker.mask(attempt, told, self._rounds.buffers.take(self._encoding.size))
 
-    def _take_part(self, sender: int, received: Received, cohort: list[int], asked: Vectors) -> dict[str, float]:
+    def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Raises UntrustedError: the cohort has an identity that the operator has not accepted."""
         try:
             losses = self.train(asked)
@@ -98,10 +98,10 @@ class SecureMember(Member):
             self._stay_out(sender, received)
         return losses
 
-    def _stay_out(self, sender: int, received: Received) -> None:
+    def _stay_out(self, sender: int, received: PeerMessage) -> None:
         self._rounds.session.send(sender, DECLINE, received.round, {"term": term_of(received)})
 
-    def _answer_attempts(self, start: Received, cohort: list[int]) -> bool:
+    def _answer_attempts(self, start: PeerMessage, cohort: list[int]) -> bool:
         """Answer attempts until the round is over for this worker; returns whether it has sent its seed."""
         step = start.round
         session = self._rounds.session
@@ -128,10 +128,10 @@ class SecureMember(Member):
             self._rounds.reuse([words])
         return False
 
-    def _next_call(self, start: Received, handled: Received | None) -> Received | None:
+    def _next_call(self, start: PeerMessage, handled: PeerMessage | None) -> PeerMessage | None:
         """Wait for the leader's next call in a round; None once it has moved on, is gone, or is deposed."""
 
-        def newest() -> Received | None:
+        def newest() -> PeerMessage | None:
             call = self._rounds.messages.get(ATTEMPT, start.sender, start.round)
             is_new = call is not None and call is not handled and term_of(call) == term_of(start)
             return call if is_new else None

@@ -13,7 +13,7 @@ from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.storage.runs.identities import Identities, UntrustedError
-from peers.session.meet import Rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
 
 CARD = "card"

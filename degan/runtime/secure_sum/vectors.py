@@ -23,7 +23,7 @@ from degan.runtime.secure_sum.masks import sha256
 from degan.runtime.training import Training
 from peers.codecs.base import as_bytes
 from peers.session.states import Vectors
-from peers.types import Received
+from peers.types import PeerMessage
 
 
 class SecureVectors(SharedVectors):
@@ -70,13 +70,13 @@ class SecureVectors(SharedVectors):
         public = {name: 0.0 if name in self._learner.sizes else count for name, count in (extras or {}).items()}
         super()._post(board, step, vectors, kept, public | {name: float(one) for name, one in self._counts.items()})
 
-    def _holds(self, received: Received) -> bool:
+    def _holds(self, received: PeerMessage) -> bool:
         # Initial weights that two hosts have computed may differ in their last bits, and then no masks would cancel.
         is_exact = self.is_apart or self._source == (received.incarnation, self.version)
         return is_exact and super()._holds(received)
 
     def _look_up(
-        self, received: Received, board: str, round: int, wanted: Collection[str]
+        self, received: PeerMessage, board: str, round: int, wanted: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
         vectors, extras = super()._look_up(received, board, round, wanted)
         self._counts = counters(extras, self._counts, f"the model of worker {received.sender}")

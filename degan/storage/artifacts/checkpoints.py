@@ -26,7 +26,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
@@ -36,7 +36,7 @@ from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_in
 from degan.training.names import CLASSIFIER
-from degan.utils.atomic import restore_earlier, whole_folder, write_whole
+from degan.utils.atomic import atomic_folder, restore_earlier, write_atomically
 from degan.utils.cache import save_tensors, sha256_of_file
 from degan.utils.console import as_line
 
@@ -145,7 +145,7 @@ class Checkpoints:
             for torn in self.folder.glob(".[0-9]*.[0-9]*"):
                 shutil.rmtree(torn, ignore_errors=True)
             self._save_frozen(checkpoint)
-            with whole_folder(path, may_replace=True, is_durable=True) as temporary:
+            with atomic_folder(path, may_replace=True, is_durable=True) as temporary:
                 self._write(checkpoint, temporary)
         except (OSError, SafetensorError) as error:
             reason = getattr(error, "strerror", None) or " ".join(str(error).split())
@@ -171,7 +171,7 @@ class Checkpoints:
                 name: one.cpu().clone(memory_format=torch.contiguous_format) for name, one in checkpoint.frozen.items()
             }
             path.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(path, lambda file: save_tensors(file, tensors))
+            write_atomically(path, lambda file: save_tensors(file, tensors))
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
         # The weights may be passed on without their manifest.
@@ -323,7 +323,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
             )
 
 
-def named_data(found: Found) -> dict[str, Any]:
+def named_data(found: DatasetSummary) -> dict[str, Any]:
     """The values by which a checkpoint names the data of its training."""
     return {"data_digest": found.digest, "data_summary": found.summary()}
 
@@ -331,7 +331,7 @@ def named_data(found: Found) -> dict[str, Any]:
 def check_same_data(
     step: int,
     values: dict[str, Any],
-    found: Found,
+    found: DatasetSummary,
     log: Callable[[str], None],
     history: History | None = None,
     changes: str = "",

@@ -20,7 +20,7 @@ from torch import nn
 import degan.settings
 from degan import user_code
 from degan.data import history, preprocessing
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
 from degan.models.custom import trial_samples
@@ -65,7 +65,7 @@ class Input(msgspec.Struct, frozen=True):
     of_batch: Annotated[int, msgspec.Meta(ge=0)] | None = 0
 
 
-class Training(msgspec.Struct, frozen=True):
+class TrainingOrigin(msgspec.Struct, frozen=True):
     """Where the weights come from.
 
     Attributes:
@@ -110,7 +110,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Outputs = "values"
     preprocessing: Preprocessing
     scaling: str = ""
-    training: Training
+    training: TrainingOrigin
     settings: dict[str, Any]
 
     def __post_init__(self) -> None:
@@ -137,7 +137,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 def of_checkpoint(
     settings: Experiment,
     home: Path,
-    training: Training,
+    training: TrainingOrigin,
     sample_shape: tuple[int, ...],
     classes: int,
     class_names: Sequence[str],
@@ -148,7 +148,7 @@ def of_checkpoint(
     except DataError:
         record = None
     try:
-        found = msgspec.convert(read_object(home / DATA), Found)
+        found = msgspec.convert(read_object(home / DATA), DatasetSummary)
     except msgspec.ValidationError:
         found = None
     study = settings.security.study
@@ -188,7 +188,7 @@ def of_checkpoint(
     )
 
 
-def _counts(settings: Experiment, home: Path, worker: int, found: Found | None) -> Sequence[Any]:
+def _counts(settings: Experiment, home: Path, worker: int, found: DatasetSummary | None) -> Sequence[Any]:
     """A worker's training samples of each class; empty where the folder does not record them."""
     if not settings.deals_samples:
         return found.train if found else ()

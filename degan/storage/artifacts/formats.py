@@ -26,7 +26,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.storage.artifacts import model_file
 from degan.storage.artifacts.as_called import AsCalled
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # The largest difference that rounding can make.
 LARGEST = 1e-5
@@ -61,14 +61,14 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
             )
 
     out.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(out, write_and_compare)
+    write_atomically(out, write_and_compare)
     return difference
 
 
 def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NONE) -> None:
     """Write the tensors of a network whose inputs are unknown, as safetensors. Raises OSError."""
     out.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(out, _as_bytes(network, metadata))
+    write_atomically(out, _as_bytes(network, metadata))
 
 
 def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:

@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 from torch.nn import functional as F
 
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56
 LARGEST_TILE = 128  # larger images are shrunk in a grid, which a report has to have room for
@@ -80,7 +80,7 @@ def save_png(path: str | Path, array: np.ndarray) -> None:
     Raises:
         OSError: the folder is missing, full or read-only. Nothing is left behind.
     """
-    write_whole(Path(path), lambda temporary: Image.fromarray(array).save(temporary, format="PNG"))
+    write_atomically(Path(path), lambda temporary: Image.fromarray(array).save(temporary, format="PNG"))
 
 
 def _numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:

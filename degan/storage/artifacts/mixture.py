@@ -34,14 +34,14 @@ from degan.settings import Experiment
 from degan.settings.yaml_text import dump
 from degan.storage.artifacts.rebuilding import generated, rebuilt, settings_of
 from degan.utils import text_files
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILE, FOLDER, BEST = "mixture.yaml", "mixture", "best.yaml"
 WHEN = "a run with mode.name: cellular writes it at its sync points, and other modes need no --mixture"
 _BATCH = 256
 
 
-class Member(NamedTuple):
+class MixtureMember(NamedTuple):
     """A generator of a mixture.
 
     Attributes:
@@ -84,7 +84,7 @@ class _MixtureFile(_MixtureScore, kw_only=True):
 _Content = TypeVar("_Content", bound=_MixtureScore)
 
 
-def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], **more: Any) -> None:
+def write(folder: Path, members: Sequence[MixtureMember], sample_shape: Sequence[int], **more: Any) -> None:
     """Write a mixture into a folder, replacing an earlier one.
 
     Args:
@@ -98,10 +98,10 @@ def write(folder: Path, members: Sequence[Member], sample_shape: Sequence[int], 
     for member in members:
         name = f"{FOLDER}/{member.cell}-{member.place}-{member.generation}.safetensors"
         # Overwrite an existing file too: a resumed run may have trained another network by then.
-        write_whole(folder / name, save({key: tensor.contiguous() for key, tensor in member.tensors.items()}))
+        write_atomically(folder / name, save({key: tensor.contiguous() for key, tensor in member.tensors.items()}))
         listed.append(_MemberEntry(name, member.weight, member.cell, member.place, member.generation))
     content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, listed))}
-    write_whole(folder / FILE, dump(content))
+    write_atomically(folder / FILE, dump(content))
 
     named = {folder / entry.file for entry in listed}
     for path in set((folder / FOLDER).glob("[0-9]*.safetensors")) - named:
@@ -197,7 +197,7 @@ def write_best(run: Path) -> None:
     """Name the cell with the best mixture in `best.yaml`. Raises UsageError, OSError."""
     cell = best_cell(run)
     path = f"w{cell}/{FILE}"
-    write_whole(run / BEST, dump({"cell": cell, "score": _read(run / path, _MixtureScore).score, "mixture": path}))
+    write_atomically(run / BEST, dump({"cell": cell, "score": _read(run / path, _MixtureScore).score, "mixture": path}))
 
 
 def of_cells(run: Path) -> list[Mixture]:

@@ -31,7 +31,7 @@ from degan.data.folder.label_lists import ALL
 from degan.errors import UsageError
 from degan.storage.artifacts.class_names import portable
 from degan.storage.artifacts.image_grids import grid, magnification, save_png, tiles, to_uint8
-from degan.utils.atomic import whole_folder, write_whole
+from degan.utils.atomic import atomic_folder, write_atomically
 
 LABELS, CARD = "metadata.csv", "README.md"
 _COLUMNS = "file_name", "label", "class_index"
@@ -42,7 +42,7 @@ _IMAGE_NAME = re.compile(r"[0-9]{6,}\.png")
 
 
 @dataclass(frozen=True)
-class Samples:
+class SampleStream:
     """A stream of samples to be written.
 
     Attributes:
@@ -83,7 +83,7 @@ class Samples:
         return f"{number:0{max(6, len(str(self.count - 1)))}d}.png"
 
 
-def write_grid(path: Path, samples: Samples) -> None:
+def write_grid(path: Path, samples: SampleStream) -> None:
     """One square grid, or a scatter plot of points, as a PNG.
 
     Raises:
@@ -102,7 +102,7 @@ def write_grid(path: Path, samples: Samples) -> None:
     save_png(path, tiles(together, _columns(samples.count)) if samples.are_images else grid(together, 1))
 
 
-def write_array(path: Path, samples: Samples) -> None:
+def write_array(path: Path, samples: SampleStream) -> None:
     """One array, as `numpy.savez_compressed` writes it; with classes also `labels` and `class_names`.
 
     Raises:
@@ -133,7 +133,7 @@ def write_array(path: Path, samples: Samples) -> None:
                 with archive.open("class_names.npy", "w") as member:
                     npy.write_array(member, np.array(samples.classes, dtype=np.str_), allow_pickle=False)
 
-    write_whole(path, write)
+    write_atomically(path, write)
 
 
 def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
@@ -141,7 +141,7 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
     npy.write_array_header_1_0(file, header)
 
 
-def write_folder(path: Path, samples: Samples) -> None:
+def write_folder(path: Path, samples: SampleStream) -> None:
     """One PNG per sample, in a folder that has no samples yet; with classes also `metadata.csv`.
 
     Other files in the folder stay as they are, also a `metadata.csv` of the user's: see `has_other_labels`.
@@ -177,7 +177,7 @@ def has_other_labels(path: Path) -> bool:
     return True
 
 
-def write_dataset(path: Path, samples: Samples, card: Callable[[Path], str]) -> None:
+def write_dataset(path: Path, samples: SampleStream, card: Callable[[Path], str]) -> None:
     """One folder per class, `metadata.csv` and `README.md`, in a new or empty folder.
 
     Args:
@@ -195,7 +195,7 @@ def write_dataset(path: Path, samples: Samples, card: Callable[[Path], str]) -> 
         names = os.listdir(temporary)
 
 
-def check_images(samples: Samples) -> None:
+def check_images(samples: SampleStream) -> None:
     """Refuse points, which have no image files. Raises UsageError."""
     if not samples.are_images:
         raise UsageError("points are not images; use FILE.png for a scatter plot or FILE.npz for the points")
@@ -215,7 +215,7 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
         names: yields the entries' names; a list of them would grow with the number of samples.
     """
     if not path.exists():
-        with whole_folder(path) as temporary:
+        with atomic_folder(path) as temporary:
             yield temporary
         return
 
@@ -231,7 +231,7 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
             raise
 
 
-def _write_images(temporary: Path, samples: Samples, path: Path, in_folders: bool) -> int:
+def _write_images(temporary: Path, samples: SampleStream, path: Path, in_folders: bool) -> int:
     """Write the images that are meant for `path`, and their labels, into a folder on its disk; returns their number."""
     folders = samples.folders
     written = 0

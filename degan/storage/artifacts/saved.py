@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 import torch
 
 from degan import models
-from degan.data.base import at_once
+from degan.data.base import batch_size_for
 from degan.errors import DamagedError, UsageError
 from degan.models.class_mixture import ClassMixture, drawn_classes
 from degan.models.conditional import in_passes, in_turns_of
 from degan.settings import Experiment
 from degan.storage.artifacts import description, model_file, own_models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
-from degan.storage.artifacts.description import Description, Training
+from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import below
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import generated, of_export, rebuilt, settings_of, student_of
@@ -77,7 +77,9 @@ class Saved:
         settings = self.settings
         home = self.origin / f"w{self.worker}"
         is_alone = "alone" in (self.name, self.chosen)
-        training = Training(self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone)
+        training = TrainingOrigin(
+            self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone
+        )
         return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
 
     @property
@@ -329,7 +331,7 @@ class Saved:
         if labels is None and self.settings.conditional:
             labels = in_turns_of(_BATCH, len(latents), self.drawn_classes)
         return in_passes(
-            functools.partial(generated, self.network), latents, labels, at_once(_BATCH, self.sample_shape)
+            functools.partial(generated, self.network), latents, labels, batch_size_for(_BATCH, self.sample_shape)
         )
 
     @torch.no_grad()

@@ -24,11 +24,11 @@ from degan.training.frozen import digest_of
 from degan.training.names import CLASSIFIER
 from degan.training.script_learner import copy_into
 from degan.training.script_tensors import Tensors, local_names, networks_of, tensors_of
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 log = logging.getLogger(__name__)
 
-# The key of `Origin` in an export's metadata.
+# The key of `ScriptOrigin` in an export's metadata.
 KEY = "degan_script"
 ONLY_TENSORS = (
     "its networks and its data are in your script, so degan has only the weights; use degan export RUN --out "
@@ -36,7 +36,7 @@ ONLY_TENSORS = (
 )
 
 
-class Origin(msgspec.Struct, frozen=True):
+class ScriptOrigin(msgspec.Struct, frozen=True):
     """Where the tensors come from, and which ones they lack.
 
     Attributes:
@@ -69,7 +69,7 @@ class ScriptModel(NamedTuple):
     """One model of a script's run; the tensors are named NETWORK.TENSOR."""
 
     tensors: Tensors
-    origin: Origin
+    origin: ScriptOrigin
 
     @classmethod
     def load(cls, path: Path, worker: int | None = None, model: Name | None = None) -> ScriptModel:
@@ -103,7 +103,7 @@ class ScriptModel(NamedTuple):
 
         digest = checkpoint.values.get(FROZEN) or ""
         frozen = _frozen(home / FROZEN_FILE.format(digest), digest)
-        origin = Origin(
+        origin = ScriptOrigin(
             worker=number,
             step=checkpoint.step,
             model=model,
@@ -118,7 +118,7 @@ class ScriptModel(NamedTuple):
     def _of_file(cls, path: Path) -> ScriptModel:
         try:
             with safe_open(path, "pt") as file:
-                origin = msgspec.json.decode(file.metadata()[KEY], type=Origin)
+                origin = msgspec.json.decode(file.metadata()[KEY], type=ScriptOrigin)
             prefix = f"{CLASSIFIER}." if origin.is_single else ""
             return cls({prefix + name: one for name, one in load_file(path).items()}, origin)
         except (OSError, SafetensorError, KeyError, TypeError, msgspec.DecodeError) as error:
@@ -147,7 +147,7 @@ class ScriptModel(NamedTuple):
         prefix = f"{CLASSIFIER}." if self.origin.is_single else ""
         tensors = {name.removeprefix(prefix): one for name, one in self.tensors.items()}
         out.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(out, save(tensors, {"format": "pt", KEY: msgspec.json.encode(self.origin).decode()}))
+        write_atomically(out, save(tensors, {"format": "pt", KEY: msgspec.json.encode(self.origin).decode()}))
 
     def into(self, model: nn.Module | Mapping[str, nn.Module]) -> None:
         """Load these values into the user's networks, in place; a dict may hold a subset of the networks.

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from degan.storage.runs.lines import Tail
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILE = "attacks.jsonl"
 # The attack that is shown when a page has room for only one.
@@ -35,7 +35,7 @@ class Counts(NamedTuple):
     held_out: int
 
 
-class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
+class AttackFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     """One measure of one attack.
 
     Attributes:
@@ -86,37 +86,37 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.sender is None and self.label is None
 
 
-def as_line(finding: Finding) -> str:
+def as_line(finding: AttackFinding) -> str:
     """The JSON object of a finding, without its empty fields."""
     return msgspec.json.encode(finding).decode()
 
 
-def write_findings(run: Path, kind: str, findings: Iterable[Finding]) -> None:
+def write_findings(run: Path, kind: str, findings: Iterable[AttackFinding]) -> None:
     """Replace the findings of one kind of attack, and keep those of the other kinds.
 
     Raises:
         OSError: the file cannot be written.
     """
-    by_kind: dict[str, list[Finding]] = {}
+    by_kind: dict[str, list[AttackFinding]] = {}
     for finding in read_findings(run)[0]:
         by_kind.setdefault(finding.attack, []).append(finding)
     by_kind[kind] = list(findings)
-    write_whole(run / FILE, "".join(f"{as_line(finding)}\n" for some in by_kind.values() for finding in some))
+    write_atomically(run / FILE, "".join(f"{as_line(finding)}\n" for some in by_kind.values() for finding in some))
 
 
-def read_findings(run: Path) -> tuple[list[Finding], int]:
+def read_findings(run: Path) -> tuple[list[AttackFinding], int]:
     """The findings in a run folder, in order, and the number of invalid lines."""
     tail = Tail(run / FILE)
     findings = []
     for line in itertools.chain.from_iterable(tail.batches(is_ended=True)):
         try:
-            findings.append(msgspec.convert(line, Finding))
+            findings.append(msgspec.convert(line, AttackFinding))
         except msgspec.ValidationError:
             tail.unreadable += 1
     return findings, tail.unreadable
 
 
-def success(findings: Iterable[Finding], attack: str = PRINCIPAL, measure: str = "auc") -> Finding | None:
+def success(findings: Iterable[AttackFinding], attack: str = PRINCIPAL, measure: str = "auc") -> AttackFinding | None:
     """The highest value among an attack's cases, which summarises the run; None if the attack was not run."""
     cases = [
         finding

@@ -11,8 +11,8 @@ import msgspec
 from degan.settings import Experiment
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import whole
-from degan.utils.atomic import write_whole
+from degan.storage.runs.records import as_count
+from degan.utils.atomic import write_atomically
 
 FILE = "attendance.json"
 
@@ -49,7 +49,7 @@ class Attendance(msgspec.Struct):
 
     def write(self, home: Path) -> None:
         """Write the record into a worker's folder. Raises OSError."""
-        write_whole(home / FILE, msgspec.json.encode(self))
+        write_atomically(home / FILE, msgspec.json.encode(self))
 
 
 def is_kept(settings: Experiment) -> bool:
@@ -71,8 +71,8 @@ def read(home: Path, log_every: int) -> Attendance:
     last_step = 0
     drawn = 0
     for line in read_lines(home / STATS) if (home / STATS).is_file() else ():
-        step = whole(line.get("step")) or 0
-        images = whole(line.get("images")) or 0
+        step = as_count(line.get("step")) or 0
+        images = as_count(line.get("images")) or 0
         if step > last_step and images != drawn:
             _add(found.took_part, max(last_step + 1, step - (step - 1) % max(1, log_every)), step)
         last_step, drawn = max(last_step, step), images

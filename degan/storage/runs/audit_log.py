@@ -41,7 +41,7 @@ class AuditLine:
         return SUMS % (self.messages, self.bytes, self.digest.hexdigest().encode())
 
 
-class Record:
+class AuditLog:
     """The lines of one writer. Thread-safe.
 
     Args:

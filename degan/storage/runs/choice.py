@@ -16,14 +16,14 @@ import msgspec
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
 from degan.storage.runs.verdict import Count, Value
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILE = "validation.json"
-# The key of the `Choice` in a checkpoint's values.
+# The key of the `BestRoundChoice` in a checkpoint's values.
 IN_CHECKPOINT = "choice"
 
 
-class Figure(msgspec.Struct, frozen=True, array_like=True):
+class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
     """The ranking metric on one worker's validation cases."""
 
     worker: Count
@@ -31,7 +31,7 @@ class Figure(msgspec.Struct, frozen=True, array_like=True):
     cases: Annotated[int, msgspec.Meta(ge=1, le=2**53)]
 
 
-class Choice(msgspec.Struct, frozen=True, kw_only=True):
+class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
     """What the workers of a run have decided.
 
     Attributes:
@@ -47,7 +47,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     metric: Annotated[str, msgspec.Meta(max_length=64)] = ""
     better: Better = "higher"
     best: Count | None = None
-    figures: list[Figure] = []
+    figures: list[ValidationScore] = []
     stale: Count = 0
     ended: Count | None = None
 
@@ -56,12 +56,12 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
         """The mean figure of the best round."""
         return mean_of(self.figures)
 
-    def is_outdated(self, figures: list[Figure]) -> bool:
+    def is_outdated(self, figures: list[ValidationScore]) -> bool:
         """Whether a worker has other validation cases than in the best round, so the selection restarts."""
         cases = {one.worker: one.cases for one in self.figures}
         return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
 
-    def after(self, step: int, figures: list[Figure], patience: int | None) -> Choice:
+    def after(self, step: int, figures: list[ValidationScore], patience: int | None) -> BestRoundChoice:
         """The choice after one more round. A tie, or a round without metrics, does not count as progress."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
         new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
@@ -75,36 +75,36 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, step=step, stale=stale, ended=step if has_ended else None)
 
 
-class Record(msgspec.Struct, frozen=True):
+class ValidationRecord(msgspec.Struct, frozen=True):
     """A worker's record: the choice, and the worker's own figure by step."""
 
-    choice: Choice
+    choice: BestRoundChoice
     curve: dict[int, Value] = {}
 
 
-def mean_of(figures: list[Figure]) -> float:
+def mean_of(figures: list[ValidationScore]) -> float:
     """Weighted by cases, and independent of the order; NaN without figures."""
     cases = sum(one.cases for one in figures)
     return math.fsum(one.value * one.cases for one in figures) / cases if cases else math.nan
 
 
-def of_checkpoint(values: Mapping[str, object]) -> Choice:
+def of_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
     """The choice among the values of a checkpoint; an empty one where there is none."""
     try:
-        return msgspec.convert(values.get(IN_CHECKPOINT, {}), Choice)
+        return msgspec.convert(values.get(IN_CHECKPOINT, {}), BestRoundChoice)
     except msgspec.ValidationError:
-        return Choice()
+        return BestRoundChoice()
 
 
-def write(home: Path, record: Record) -> None:
+def write(home: Path, record: ValidationRecord) -> None:
     """Raises OSError."""
-    write_whole(home / FILE, msgspec.json.format(msgspec.json.encode(record), indent=1))
+    write_atomically(home / FILE, msgspec.json.format(msgspec.json.encode(record), indent=1))
 
 
-def read(home: Path) -> Record | None:
+def read(home: Path) -> ValidationRecord | None:
     """The record in a worker's folder; None where it is missing or damaged."""
     try:
-        return msgspec.convert(read_object(home / FILE), Record, str_keys=True)
+        return msgspec.convert(read_object(home / FILE), ValidationRecord, str_keys=True)
     except msgspec.ValidationError:
         return None
 

@@ -20,11 +20,11 @@ from typing import NamedTuple
 
 from degan.storage.runs.folder import last_of_log
 from degan.storage.runs.lines import Line, Tail, read_lines
-from degan.storage.runs.records import whole
+from degan.storage.runs.records import as_count
 from degan.utils.logs import EVENTS, undated
 
 
-class Event(NamedTuple):
+class LifecycleEvent(NamedTuple):
     """A line of `events.jsonl`; `why` is for the user."""
 
     name: str
@@ -32,13 +32,13 @@ class Event(NamedTuple):
     why: str = ""
 
 
-def of_launcher(run: Path) -> list[Event]:
+def of_launcher(run: Path) -> list[LifecycleEvent]:
     """The events of the launcher since its last start."""
     found = _read(run)
     return _since_start(_from_launcher_log(run) if found is None else found)
 
 
-def end_of_worker(folder: Path) -> Event | None:
+def end_of_worker(folder: Path) -> LifecycleEvent | None:
     """How the worker of a folder has ended; None if it has recorded no end since its last start."""
     found = _read(folder)
     return next(reversed(_since_start(_from_worker_log(folder) if found is None else found)), None)
@@ -75,16 +75,18 @@ class Activities:
         self.done = done if isinstance(done, float) else None
 
 
-def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning")) -> list[Event] | None:
+def _read(folder: Path, ignored: tuple[str, ...] = ("activity", "warning")) -> list[LifecycleEvent] | None:
     try:
         lines = read_lines(folder / EVENTS)
     except OSError:
         return None
     lines = [line for line in lines if line.get("event") not in ignored]
-    return [Event(str(line.get("event")), whole(line.get("worker")), str(line.get("why", ""))) for line in lines]
+    return [
+        LifecycleEvent(str(line.get("event")), as_count(line.get("worker")), str(line.get("why", ""))) for line in lines
+    ]
 
 
-def _since_start(events: list[Event]) -> list[Event]:
+def _since_start(events: list[LifecycleEvent]) -> list[LifecycleEvent]:
     starts = [index for index, event in enumerate(events) if event.name == "started"]
     return events[starts[-1] + 1 :] if starts else events
 
@@ -92,28 +94,28 @@ def _since_start(events: list[Event]) -> list[Event]:
 # --- stored runs without events.jsonl: the patterns are the sentences of the versions that wrote them ------
 
 
-def _from_worker_log(folder: Path) -> list[Event]:
+def _from_worker_log(folder: Path) -> list[LifecycleEvent]:
     events = []
     # Symptoms and progress may be logged after the end.
     for line in map(undated, last_of_log(folder, lines=10)):
         if line.startswith("degan.worker: "):
-            events.append(Event("failed", why=line.removeprefix("degan.worker: ")))
+            events.append(LifecycleEvent("failed", why=line.removeprefix("degan.worker: ")))
         elif line.startswith("finished after "):
-            events.append(Event("finished"))
+            events.append(LifecycleEvent("finished"))
         elif line.startswith("stopped ") or line.endswith("stopping, as this worker was told to"):
-            events.append(Event("stopped"))
+            events.append(LifecycleEvent("stopped"))
         elif line.startswith("starting"):
-            events.append(Event("started"))
+            events.append(LifecycleEvent("started"))
     return events
 
 
-def _from_launcher_log(run: Path) -> list[Event]:
+def _from_launcher_log(run: Path) -> list[LifecycleEvent]:
     events = []
     for line in map(undated, last_of_log(run)):
         if re.match(r"\d+ workers? (start|go on) ", line):
-            events.append(Event("started"))
+            events.append(LifecycleEvent("started"))
         elif death := re.match(r"worker (\d+) (failed \(.*?\)|had died: .*|did not end cleanly \(.*?\))", line):
-            events.append(Event("failed", int(death[1]), death[0]))
+            events.append(LifecycleEvent("failed", int(death[1]), death[0]))
         elif kill := re.match(r"worker (\d+) was (killed: |still starting)", line):
-            events.append(Event("stopped", int(kill[1])))
+            events.append(LifecycleEvent("stopped", int(kill[1])))
     return events

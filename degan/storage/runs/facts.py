@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 
 from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Records, Sample, Sum, Worker, number, whole
+from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, number
 
 # The current rate is computed over this many lines of a worker.
 RECENT = 10
@@ -33,7 +33,7 @@ _Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
-class Point:
+class EvaluationPoint:
     """One evaluation of a run: its step, seconds, bytes and images, and the worst value, which may be infinite."""
 
     step: int
@@ -46,7 +46,7 @@ class Point:
 # --- metrics ----------------------------------------------------------------------------------------
 
 
-def measured(records: Records, *kinds: metrics.Kind) -> list[str]:
+def measured(records: Records, *kinds: metrics.MetricKind) -> list[str]:
     """The metrics that are shown, in their order, without floors.
 
     Args:
@@ -98,7 +98,7 @@ def searched(records: Records, worker: int | None = None) -> str:
     return f"only {min(100 * share, 99.9):.3g}% of the training images were searched for copies" if share < 1 else ""
 
 
-def ends(samples: Iterable[Sample]) -> tuple[float | None, float | None]:
+def ends(samples: Iterable[SeriesPoint]) -> tuple[float | None, float | None]:
     """The first and the last finite value."""
     values = [value for _, _, value in samples if value is not None]
     return (values[0], values[-1]) if values else (None, None)
@@ -128,7 +128,7 @@ def measure(records: Records, name: str | None, worker: int) -> Measure:
     return Measure(known[0][1], known[-1][1], at.get(step), step)
 
 
-def best(run: Run, name: str) -> Point | None:
+def best(run: Run, name: str) -> EvaluationPoint | None:
     """The point of `curve` at the run's best round, in the sense of `Measure`; None where there is none."""
     points = curve(run, name)
     pick = min if metrics.is_lower_better(name) else max
@@ -156,7 +156,7 @@ def basis_notes(records: Records) -> list[str]:
     notes = []
     for name, lines in records.details.items():
         word = metrics.kind_of(name).word
-        left_out = max(whole(one.get("left_out")) or 0 for one in lines.values())
+        left_out = max(as_count(one.get("left_out")) or 0 for one in lines.values())
         if any(one.get("mean_of_batches") is True for one in lines.values()):
             notes.append(f"{word} is a mean of batches, not its value on the whole test part; the log has the fix")
         elif left_out and name != "loss":
@@ -178,7 +178,7 @@ def lowest_coverage(records: Records) -> float | None:
     return min((value for step, value in at if step == last and value is not None), default=None)
 
 
-def curve(run: Run, name: str) -> list[Point]:
+def curve(run: Run, name: str) -> list[EvaluationPoint]:
     """The run's worst value of a metric at each step at which any worker measured."""
     worst, lost = (max, math.inf) if metrics.is_lower_better(name) else (min, -math.inf)
     at: dict[int, list[float]] = {}
@@ -186,7 +186,7 @@ def curve(run: Run, name: str) -> list[Point]:
         for step, value in steps.items():
             at.setdefault(step, []).append(lost if value is None else value)
     return [
-        Point(
+        EvaluationPoint(
             step=step,
             seconds=_seconds_at(run, name, step),
             sent_bytes=_all_at(run, "sent_bytes", step),
@@ -222,7 +222,7 @@ def steps(run: Run) -> int | None:
     return max((worker.step for worker in run.workers.values() if worker.step is not None), default=None)
 
 
-def is_whole(run: Run) -> bool:
+def has_reached_end(run: Run) -> bool:
     """Whether the run reached its last step; true where the last step is not known."""
     return run.planned_steps is None or (steps(run) or 0) >= run.planned_steps
 
@@ -237,7 +237,7 @@ def total(run: Records, key: str) -> float | None:
     return _total(worker.last(key) for worker in run.workers.values())
 
 
-def complete_total(workers: Iterable[Worker], key: str) -> float | None:
+def complete_total(workers: Iterable[WorkerRecord], key: str) -> float | None:
     """The sum of a counter over all workers; None if one lacks it, because a partial sum is not comparable."""
     values = [worker.last(key) for worker in workers]
     return None if None in values or not values else _total(values)
@@ -257,13 +257,13 @@ def images_per_s(run: Run) -> float | None:
     return images / took_s if images is not None and took_s else None
 
 
-def steps_per_s(worker: Worker) -> float | None:
+def steps_per_s(worker: WorkerRecord) -> float | None:
     """Steps per second over the whole run."""
     time_s = worker.last("time_s")
     return worker.step / time_s if worker.step is not None and time_s else None
 
 
-def rate(worker: Worker, recent: int | None = None) -> float | None:
+def rate(worker: WorkerRecord, recent: int | None = None) -> float | None:
     """Steps per second between lines of the worker's current incarnation; None with fewer than two lines.
 
     Args:
@@ -277,14 +277,14 @@ def rate(worker: Worker, recent: int | None = None) -> float | None:
     return (last["step"] - first["step"]) / took_s if took_s > 0 else None
 
 
-def waiting_share(worker: Worker, key: str = "wait_s") -> float | None:
+def waiting_share(worker: WorkerRecord, key: str = "wait_s") -> float | None:
     """The share of the run's step time spent waiting for peers, or with `data_s` for batches."""
     sums = worker.sums()
     took_s = sums.get("step_s", Sum()).total
     return sums[key].total / took_s if key in sums and took_s > 0 else None
 
 
-def lags(worker: Worker) -> dict[int, float]:
+def lags(worker: WorkerRecord) -> dict[int, float]:
     """By how many steps each peer was behind the worker, on average over the whole run."""
     by_name = {key.removeprefix("behind."): total / lines for key, (total, lines) in worker.sums().items()}
     return {int(name): lag for name, lag in by_name.items() if name.isdecimal() and len(name) < 10}
@@ -293,20 +293,20 @@ def lags(worker: Worker) -> dict[int, float]:
 # --- faults -------------------------------------------------------------------------------------------
 
 
-def dropped(worker: Worker) -> int:
+def dropped(worker: WorkerRecord) -> int:
     """Messages that were not applied; without late answers of a round where the worker counts these separately."""
     apart = "late" if worker.last("late") is not None else None
     return int(sum(count for reason, count in worker.dropped.items() if reason != apart))
 
 
-def offences(worker: Worker) -> dict[str, int]:
+def offences(worker: WorkerRecord) -> dict[str, int]:
     """How often the worker could not use a peer's contributions, by peer."""
     by_peer = worker.line.get("offences")
-    counts = {peer: whole(count) for peer, count in by_peer.items()} if isinstance(by_peer, dict) else {}
+    counts = {peer: as_count(count) for peer, count in by_peer.items()} if isinstance(by_peer, dict) else {}
     return {peer: count for peer, count in counts.items() if count}
 
 
-def alone(worker: Worker) -> list[tuple[int, int, int]]:
+def alone(worker: WorkerRecord) -> list[tuple[int, int, int]]:
     """The intervals in which the worker trained without peers: first step, last step, number of steps alone.
 
     A line has only a running count, so the bounds are those of lines, and an interval may include other steps.
@@ -321,7 +321,7 @@ def alone(worker: Worker) -> list[tuple[int, int, int]]:
     return stretches
 
 
-def banned(worker: Worker) -> list[str]:
+def banned(worker: WorkerRecord) -> list[str]:
     """The peers whose contributions the worker no longer uses."""
     peers = worker.line.get("banned")
     return [str(peer) for peer in peers] if isinstance(peers, list) else []
@@ -343,7 +343,7 @@ def restarts(run: Run) -> int:
 
 
 @dataclass(frozen=True)
-class Loss:
+class PeerLoss:
     """A worker saw `alive` of `peers` alive at `step`; all of them again at `back`, or never."""
 
     step: int
@@ -352,7 +352,7 @@ class Loss:
     back: int | None
 
 
-def lost_peers(run: Run, worker: Worker) -> Loss | None:
+def lost_peers(run: Run, worker: WorkerRecord) -> PeerLoss | None:
     """The first time that a worker saw fewer live peers than there are, unless the others had only finished earlier."""
     seen = [(step, int(value)) for step, _, value in worker.series("live_peers") if value is not None]
     full = max((value for _, value in seen), default=0)
@@ -374,11 +374,11 @@ def lost_peers(run: Run, worker: Worker) -> Loss | None:
         planned = run.planned_steps
         if not run.absent or planned is None or fewer[0] + 2 * run.log_every >= planned:
             return None
-    return Loss(fewer[0], fewer[1], full, back)
+    return PeerLoss(fewer[0], fewer[1], full, back)
 
 
 @dataclass(frozen=True)
-class Event:
+class WorkerEvent:
     """An event at a point in a worker's training time; it represents `count` events close together."""
 
     worker: int
@@ -388,9 +388,9 @@ class Event:
     count: int = 1
 
 
-def events(run: Run) -> list[Event]:
+def events(run: Run) -> list[WorkerEvent]:
     """The events in the records of all workers, by time; at most `MOST_EVENTS` of each worker and kind."""
-    found: list[Event] = []
+    found: list[WorkerEvent] = []
     for worker in run.workers.values():
         found += _merged(_restarts(run, worker))
         found += _merged(_peer_changes(run, worker))
@@ -399,41 +399,41 @@ def events(run: Run) -> list[Event]:
     return sorted(found, key=lambda event: event.seconds)
 
 
-def _restarts(run: Run, worker: Worker) -> Iterator[Event]:
+def _restarts(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
     for left, back in worker.restarts:
         if (at := worker.seconds_at(back)) is not None:
             text = f"{run.name_of(worker.number)} went back from {run.unit} {left:,} to {back:,}"
-            yield Event(worker.number, at, "restart", text)
+            yield WorkerEvent(worker.number, at, "restart", text)
 
 
-def _peer_changes(run: Run, worker: Worker) -> Iterator[Event]:
+def _peer_changes(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
     # Peers that have finished are no longer there either.
     if lost_peers(run, worker) is None:
         return
     for before, line in itertools.pairwise(worker.lines):
-        seen, sees = whole(before.get("live_peers")), whole(line.get("live_peers"))
+        seen, sees = as_count(before.get("live_peers")), as_count(line.get("live_peers"))
         if seen is None or sees is None or seen == sees or line["time_s"] is None or line["step"] == run.planned_steps:
             continue
         who = run.name_of(worker.number)
         text = f"{who} saw {sees} live peers instead of {seen} at {run.unit} {line['step']:,}"
-        yield Event(worker.number, line["time_s"], "lost a peer" if sees < seen else "peer back", text)
+        yield WorkerEvent(worker.number, line["time_s"], "lost a peer" if sees < seen else "peer back", text)
 
 
-def _faults(run: Run, worker: Worker, key: str, kind: str, what: str) -> Iterator[Event]:
+def _faults(run: Run, worker: WorkerRecord, key: str, kind: str, what: str) -> Iterator[WorkerEvent]:
     for growths in _close_together(worker.growths[key], attrgetter("step")):
         last = growths[-1]
         amount = sum(map(attrgetter("by"), growths))
         if last.seconds is not None:
             text = f"{run.name_of(worker.number)} {what.format(amount)} until {run.unit} {last.step:,}"
-            yield Event(worker.number, last.seconds, kind, text, len(growths))
+            yield WorkerEvent(worker.number, last.seconds, kind, text, len(growths))
 
 
-def _merged(single: Iterable[Event]) -> Iterator[Event]:
+def _merged(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
     by_kind = sorted(single, key=lambda event: (event.kind, event.seconds))
     for _, of_kind in itertools.groupby(by_kind, key=lambda event: event.kind):
         for first, *more in _close_together(list(of_kind), attrgetter("seconds")):
             text = first.text + (f", and {len(more):,} more like it" if more else "")
-            yield Event(first.worker, first.seconds, first.kind, text, 1 + len(more))
+            yield WorkerEvent(first.worker, first.seconds, first.kind, text, 1 + len(more))
 
 
 def _close_together(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
@@ -460,15 +460,15 @@ def void_rounds(records: Records) -> int | None:
     return None if most is None else int(most)
 
 
-def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[Sample]:
+def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[SeriesPoint]:
     """A round's value over the rounds: the leader's own if it exists, else with `by_others` that of any worker."""
-    by_step: dict[int, tuple[bool, Sample]] = {}
+    by_step: dict[int, tuple[bool, SeriesPoint]] = {}
     for index, worker in run.workers.items():
         for line in worker.lines:
             leads = line.get("leader") == index
             known = by_step.get(line["step"])
             if key in line and (leads or by_others) and (known is None or (leads and not known[0])):
-                by_step[line["step"]] = leads, Sample(line["step"], line["time_s"], number(line[key]))
+                by_step[line["step"]] = leads, SeriesPoint(line["step"], line["time_s"], number(line[key]))
     return [sample for _, (_, sample) in sorted(by_step.items())]
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from degan.storage.runs import thinning
 from degan.storage.runs.lines import Tail, last_bytes, parse, spot_checks
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 
 # `skip_to_end` reads this many lines in addition to the newest `thinning.WHOLE` steps.
 SPARE_LINES = 10
@@ -27,7 +27,7 @@ class Feed:
     def follow(self, worker: int, stats: Tail) -> None:
         """Read the statistics of a worker from now on."""
         self.stats[worker] = stats
-        self.records.workers[worker] = Worker(worker)
+        self.records.workers[worker] = WorkerRecord(worker)
 
     def skip_to_end(self, worker: int, log_every: int) -> None:
         """Skip all but the last lines of a worker, unless it has restarted.
@@ -40,7 +40,7 @@ class Feed:
         if start < len(last):
             # The checks would take as long as all lines.
             return
-        checked = Worker(worker)
+        checked = WorkerRecord(worker)
         ending = parse(last)[0]
         for line in (*spot_checks(tail.path, start), *ending[:1], *ending[-1:]):
             checked.add(line)
@@ -56,7 +56,7 @@ class Feed:
         for number, tail in self.stats.items():
             self._read_stats(number, tail, is_ended)
             if not (worker := self.records.workers[number]).is_exact:
-                self.records.workers[number] = Worker(number, foreseen=worker.restarts)
+                self.records.workers[number] = WorkerRecord(number, foreseen=worker.restarts)
                 tail.rewind()
                 self._read_stats(number, tail, is_ended)
 
@@ -78,6 +78,6 @@ class Feed:
         for lines in tail.batches(is_ended):
             if tail.beginnings > beginnings:
                 beginnings = tail.beginnings
-                self.records.workers[number] = Worker(number)
+                self.records.workers[number] = WorkerRecord(number)
             worker = self.records.workers[number]
             tail.unreadable += sum(not worker.add(line) for line in lines)

@@ -25,11 +25,11 @@ from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
 from degan.storage.runs import choice, images, sites, verdict
 from degan.storage.runs.attacks import FILE as ATTACKS
-from degan.storage.runs.attacks import Finding, read_findings
+from degan.storage.runs.attacks import AttackFinding, read_findings
 from degan.storage.runs.feed import Feed
-from degan.storage.runs.images import Picture
+from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
-from degan.storage.runs.records import Records, Worker, number, whole
+from degan.storage.runs.records import Records, WorkerRecord, as_count, number
 from degan.storage.runs.verdict import Verdict
 from degan.utils.logs import LOG
 
@@ -49,7 +49,7 @@ CONFUSION = "confusion.json"
 STUDENT = "student/results.json"
 # In a worker's folder: what its script has written when it ran again, for the verdict.
 WITHOUT_PEERS = "without-peers"
-MAX_PICTURES = 24
+MAX_SHOWN_IMAGES = 24
 MAX_LOG_LINES, MAX_LOG_BYTES = 100, 20_000
 MAX_WORKERS = 1024  # without records of their own
 
@@ -85,7 +85,7 @@ class Run(Records):
     absent: dict[int, str] = field(default_factory=dict)
     shards: Shards | None = None
     data: dict[int, dict[str, Any]] = field(default_factory=dict)
-    attacks: list[Finding] = field(default_factory=list)
+    attacks: list[AttackFinding] = field(default_factory=list)
     privacy: dict[str, Any] = field(default_factory=dict)
     students: dict[int, dict[str, Any]] = field(default_factory=dict)
     verdicts: dict[int, Verdict] = field(default_factory=dict)
@@ -93,10 +93,10 @@ class Run(Records):
     study: sites.Study | None = None
     files: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
-    pictures: list[Picture] = field(default_factory=list)
-    newest: dict[int, Picture] = field(default_factory=dict)
-    nearest: dict[int, Picture] = field(default_factory=dict)
-    pictures_left_out: int = 0
+    sample_grids: list[RunImage] = field(default_factory=list)
+    newest: dict[int, RunImage] = field(default_factory=dict)
+    nearest: dict[int, RunImage] = field(default_factory=dict)
+    sample_grids_left_out: int = 0
     unreadable: dict[str, int] = field(default_factory=dict)
 
     @property
@@ -130,7 +130,7 @@ class Run(Records):
     def peers(self) -> list[Any]:
         """An entry for each worker that the settings name, also where these do not load: its Redis URL, or None."""
         peers = self.experiment.peers if self.experiment else self.plain.get("peers")
-        return peers if isinstance(peers, list) else [None] * min(whole(peers) or 0, MAX_WORKERS)
+        return peers if isinstance(peers, list) else [None] * min(as_count(peers) or 0, MAX_WORKERS)
 
     @property
     def size(self) -> int:
@@ -171,7 +171,7 @@ class Run(Records):
     def _of_run(self, key: str) -> int | None:
         """A value from settings that do not load: those of another version of degan, for example."""
         block = self.plain.get("run")
-        return whole(block.get(key)) if isinstance(block, dict) else None
+        return as_count(block.get(key)) if isinstance(block, dict) else None
 
 
 class RunReader:
@@ -181,11 +181,11 @@ class RunReader:
         self.folder = folder
         self._feed = Feed(Tail(folder / METRICS))
 
-    def read(self, has_pictures: bool = True, is_ended: bool = False) -> Run:
+    def read(self, with_images: bool = True, is_ended: bool = False) -> Run:
         """The run as it is now. The next call changes the records of the run that this one returns.
 
         Args:
-            has_pictures: whether to read the images.
+            with_images: whether to read the images.
             is_ended: whether a last line that is cut off counts as unreadable; otherwise its rest may still come.
 
         Raises:
@@ -193,10 +193,12 @@ class RunReader:
         """
         run, homes = self._records(is_ended, is_brief=False)
         _read_parts(run, homes)
-        if has_pictures:
-            run.pictures, run.pictures_left_out = images.film(self.folder / REALS, homes, MAX_PICTURES)
-            run.newest = images.of_workers(homes, images.FAKES, MAX_PICTURES)
-            run.nearest = images.of_workers(homes, NEAREST, MAX_PICTURES)
+        if with_images:
+            run.sample_grids, run.sample_grids_left_out = images.read_sample_grids(
+                self.folder / REALS, homes, MAX_SHOWN_IMAGES
+            )
+            run.newest = images.of_workers(homes, images.FAKES, MAX_SHOWN_IMAGES)
+            run.nearest = images.of_workers(homes, NEAREST, MAX_SHOWN_IMAGES)
         return run
 
     def glance(self) -> Run:
@@ -229,7 +231,7 @@ class RunReader:
         feed.update(is_ended)
 
         named = range(len(run.peers[:MAX_WORKERS]))
-        workers = {index: Worker(index) for index in named} | feed.records.workers
+        workers = {index: WorkerRecord(index) for index in named} | feed.records.workers
         run.workers = dict(sorted(workers.items()))
         run.measures, run.lists = feed.records.measures, feed.records.lists
         run.best_steps, run.details = feed.records.best_steps, feed.records.details
@@ -241,9 +243,9 @@ class RunReader:
         return run, homes
 
 
-def read_run(folder: Path, has_pictures: bool = True) -> Run:
+def read_run(folder: Path, with_images: bool = True) -> Run:
     """Read a run folder once; as `RunReader.read`."""
-    return RunReader(folder).read(has_pictures, is_ended=True)
+    return RunReader(folder).read(with_images, is_ended=True)
 
 
 def glance(folder: Path) -> Run:
@@ -291,7 +293,7 @@ def last_of_log(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
     return without_passwords(text).splitlines()[-lines:]
 
 
-def check_is_one(folder: Path) -> None:
+def check_single_run(folder: Path) -> None:
     """Refuse a folder of run folders.
 
     Raises:

@@ -17,7 +17,7 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.metrics import Better, kind_of
-from degan.storage.runs.records import number, whole
+from degan.storage.runs.records import as_count, number
 from degan.storage.runs.verdict import Verdict
 
 # In a line of metrics.jsonl: the number of cases in all folds together.
@@ -150,11 +150,11 @@ def _figures_of(run: FoldRun) -> Iterator[tuple[str, str, _Figure]]:
             if not name.endswith(AT_BEST) and line.get("best_step", -1) == line.get("step")
         }
         for name, line in (at_best | dict(lines)).items():
-            value, cases = number(line.get("value")), whole(line.get("cases")) or 1
+            value, cases = number(line.get("value")), as_count(line.get("cases")) or 1
             if value is not None and math.isfinite(value) and cases > 0:
                 better = line.get("better")
                 better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST)).better
-                yield site, name, _Figure(value, cases, better, whole(line.get(POOLED)))
+                yield site, name, _Figure(value, cases, better, as_count(line.get(POOLED)))
 
     for site, verdict in run.verdicts.items():
         if (found := verdict.overall) is not None and found.samples:

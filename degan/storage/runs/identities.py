@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA256, Hash
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import seats_of
-from degan.utils.atomic import PRIVATE, write_whole
+from degan.utils.atomic import PRIVATE, write_atomically
 
 FOLDER, KEY, PINNED = "keys", "identity.key", "pinned.json"
 
@@ -119,7 +119,7 @@ class Identities:
         pinned = self.pinned | {seat: identity}
         if self._folder is not None:
             try:
-                write_whole(self._folder / PINNED, json.dumps({name: key.hex() for name, key in pinned.items()}))
+                write_atomically(self._folder / PINNED, json.dumps({name: key.hex() for name, key in pinned.items()}))
             except OSError as error:
                 raise UsageError(
                     f"cannot write {self._folder / PINNED}: {error.strerror or error}; check its folder"
@@ -133,7 +133,7 @@ def _own_key(folder: Path) -> Ed25519PrivateKey:
     try:
         if not os.path.lexists(path):
             folder.mkdir(parents=True, exist_ok=True)
-            write_whole(path, Ed25519PrivateKey.generate().private_bytes_raw().hex(), mode=PRIVATE)
+            write_atomically(path, Ed25519PrivateKey.generate().private_bytes_raw().hex(), mode=PRIVATE)
         return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(path.read_text(encoding="ascii")))
     except OSError as error:
         raise UsageError(f"cannot use this site's identity in {path}: {error.strerror or error}") from None

@@ -15,7 +15,7 @@ MAX_BYTES = 8_000_000
 _PNG = b"\x89PNG\r\n\x1a\n"
 
 
-class Picture(NamedTuple):
+class RunImage(NamedTuple):
     """A PNG of the run folder; `name` is the file name without its suffix."""
 
     name: str
@@ -38,7 +38,7 @@ class Picture(NamedTuple):
         return re.sub(r"^[-_ .]+", "", re.split(r"\d+", self.name, maxsplit=1)[-1]) if self.step is not None else ""
 
 
-def film(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[Picture], int]:
+def read_sample_grids(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[RunImage], int]:
     """The real image grid, the generated ones in order of their steps, and how many of those are omitted.
 
     A run's grids are those of its first worker. If that worker is on another host, the first worker in this folder
@@ -55,21 +55,21 @@ def film(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[Pictur
     keep = min(len(names), most)
     if size := sum(_size(fakes[name][0] / name) for name in _evenly(names, keep)):
         keep = min(keep, max(2, MAX_BYTES * keep // size))
-    images = [Picture("reals", whole_png(reals))]
+    images = [RunImage("reals", read_png(reals))]
     for name in _evenly(names, keep):
         folder, remark = fakes[name]
-        images.append(Picture(name.removesuffix(".png") + remark, whole_png(folder / name)))
+        images.append(RunImage(name.removesuffix(".png") + remark, read_png(folder / name)))
     return [image for image in images if image.data], len(names) - keep
 
 
-def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, Picture]:
+def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, RunImage]:
     """Each worker's newest image that matches the pattern, for as many workers as fit."""
     images = {}
     room = MAX_BYTES
     for index, home in list(homes.items())[:most]:
         path = _newest(home, pattern)
-        if path is not None and 0 < len(data := whole_png(path)) <= room:
-            images[index] = Picture(path.stem, data)
+        if path is not None and 0 < len(data := read_png(path)) <= room:
+            images[index] = RunImage(path.stem, data)
             room -= len(data)
     return images
 
@@ -81,7 +81,7 @@ def newest_samples(folder: Path) -> Path | None:
     return next(filter(None, candidates), None)
 
 
-def whole_png(path: Path) -> bytes:
+def read_png(path: Path) -> bytes:
     """The bytes of a complete PNG; empty if it is missing, truncated or too large."""
     try:
         data = path.read_bytes() if _size(path) <= MAX_BYTES else b""
@@ -114,5 +114,5 @@ def _size(path: Path) -> int:
 
 
 def _order(name: str) -> tuple[int, str]:
-    step = Picture(name, b"").step
+    step = RunImage(name, b"").step
     return (-1 if step is None else step, name.removesuffix(".png"))

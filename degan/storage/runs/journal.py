@@ -9,7 +9,7 @@ from typing import Any
 
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.logs import append_json, for_json
 
 
@@ -38,7 +38,7 @@ class Journal:
         """
         if self._stats.exists():
             kept = [line for line in read_lines(self._stats) if line.get("step", 0) <= step]
-            write_whole(self._stats, "".join(json.dumps(line) + "\n" for line in kept))
+            write_atomically(self._stats, "".join(json.dumps(line) + "\n" for line in kept))
 
     @property
     def newest(self) -> bytes:

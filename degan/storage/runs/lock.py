@@ -18,7 +18,7 @@ from degan.errors import UsageError
 from degan.utils.locks import acquire, is_locked
 
 # How long a launch retries the lock, because its holder may be about to exit.
-PATIENCE_S = 1.0
+LOCK_RETRY_S = 1.0
 
 
 @contextlib.contextmanager
@@ -74,7 +74,7 @@ def _path(folder: Path) -> Path:
 
 def _lock(path: Path, folder: Path) -> IO[str]:
     """The locked file, which names this process. Raises OSError: no lock; UsageError: another process holds it."""
-    file = acquire(path, PATIENCE_S)
+    file = acquire(path, LOCK_RETRY_S)
     if file is None:
         raise UsageError(
             f"{folder} is in use by {_holder(path)}; wait until it ends, stop it by Ctrl-C or kill, "

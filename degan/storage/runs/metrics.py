@@ -33,7 +33,7 @@ NETWORKS: tuple[Network, ...] = ("classifier", "inception")
 
 
 @dataclass(frozen=True)
-class Kind:
+class MetricKind:
     """A metric, whatever its number of samples.
 
     Attributes:
@@ -71,7 +71,7 @@ class Kind:
         return self.key if self.reads == ("answers",) else self.key.partition("_")[0]
 
 
-ON_REAL_DATA = Kind(
+ON_REAL_DATA = MetricKind(
     "utility_real",
     "on real data",
     better="higher",
@@ -79,7 +79,7 @@ ON_REAL_DATA = Kind(
     setting="utility",
     note="On real data is the accuracy of the same classifier, trained on the worker's own real data.",
 )
-UTILITY = Kind(
+UTILITY = MetricKind(
     "utility",
     "utility",
     better="higher",
@@ -89,7 +89,7 @@ UTILITY = Kind(
     beside=ON_REAL_DATA.key,
     note="Utility is the accuracy on held-out data of a small classifier trained on samples only (higher is better).",
 )
-DINOV2 = Kind(
+DINOV2 = MetricKind(
     "fd_dinov2",
     "FD-DINOv2",
     unit="distance",
@@ -99,7 +99,7 @@ DINOV2 = Kind(
     needs_floor=True,
     note="FD-DINOv2 is the Fréchet distance on DINOv2's features (lower is better).",
 )
-INCEPTION = Kind(
+INCEPTION = MetricKind(
     "fid_inception",
     "FID",
     unit="distance",
@@ -108,7 +108,7 @@ INCEPTION = Kind(
     has_floor=True,
     note="FID is the Fréchet distance on Inception's features (lower is better).",
 )
-CLASSIFIER = Kind(
+CLASSIFIER = MetricKind(
     "fid_classifier",
     "classifier distance",
     unit="distance",
@@ -118,7 +118,7 @@ CLASSIFIER = Kind(
     note="Classifier distance is the Fréchet distance on a small classifier's features (lower is better).",
     caution="The classifier distance can be fooled; for images, run.metrics: [fd_dinov2] is the one to trust.",
 )
-COPIES = Kind(
+COPIES = MetricKind(
     "copies_dinov2",
     "copies",
     unit="share",
@@ -126,14 +126,14 @@ COPIES = Kind(
     has_floor=True,
     note="Copies is the share of the samples that copy a training image (lower is better).",
 )
-VARIETY = Kind(
+VARIETY = MetricKind(
     "variety_dinov2",
     "variety",
     better="higher",
     setting="fd_dinov2",
     note="Variety is the distance from a sample to its nearest neighbour, relative to real images (1 is ideal).",
 )
-COVERAGE = Kind(
+COVERAGE = MetricKind(
     "coverage",
     "coverage",
     better="higher",
@@ -149,18 +149,18 @@ KINDS = (
     DINOV2,
     INCEPTION,
     CLASSIFIER,
-    Kind("fid", "Frechet distance", unit="distance", is_principal=True, has_floor=True),
+    MetricKind("fid", "Frechet distance", unit="distance", is_principal=True, has_floor=True),
     COPIES,
     VARIETY,
     COVERAGE,
-    Kind(
+    MetricKind(
         "tv",
         "TV",
         reads=("classifier",),
         source="labels",
         note="TV is the total variation distance between its class frequencies and the data's (0 is perfect).",
     ),
-    Kind(
+    MetricKind(
         "accuracy",
         "accuracy",
         better="higher",
@@ -169,27 +169,27 @@ KINDS = (
         reads=("answers",),
         note="Accuracy is the share of held-out samples that are classified correctly (higher is better).",
     ),
-    Kind(
+    MetricKind(
         "rmse",
         "RMSE",
         unit="stars",
         is_principal=True,
         note="RMSE is the root mean square error of predicted ratings, in stars (lower is better).",
     ),
-    Kind("loss", "loss", reads=("answers",)),
-    Kind("accuracy_by_class", "accuracy by class", better="higher", unit="share", reads=("answers",)),
-    Kind(
+    MetricKind("loss", "loss", reads=("answers",)),
+    MetricKind("accuracy_by_class", "accuracy by class", better="higher", unit="share", reads=("answers",)),
+    MetricKind(
         "auroc",
         "AUROC",
         better="higher",
         reads=("answers",),
         note="AUROC is the area under the ROC curve of each class against the rest, averaged (0.5 is chance).",
     ),
-    Kind("kid", "KID", reads=NETWORKS, setting="kid"),
-    Kind("precision", "precision", better="higher", unit="share", reads=NETWORKS, setting="precision_recall"),
-    Kind("recall", "recall", better="higher", unit="share", reads=NETWORKS, setting="precision_recall"),
-    Kind("density", "density", better="higher", reads=NETWORKS, setting="density_cover"),
-    Kind("cover", "cover", better="higher", unit="share", reads=NETWORKS, setting="density_cover"),
+    MetricKind("kid", "KID", reads=NETWORKS, setting="kid"),
+    MetricKind("precision", "precision", better="higher", unit="share", reads=NETWORKS, setting="precision_recall"),
+    MetricKind("recall", "recall", better="higher", unit="share", reads=NETWORKS, setting="precision_recall"),
+    MetricKind("density", "density", better="higher", reads=NETWORKS, setting="density_cover"),
+    MetricKind("cover", "cover", better="higher", unit="share", reads=NETWORKS, setting="density_cover"),
 )
 PRINCIPAL = tuple(kind for kind in KINDS if kind.is_principal)
 _BY_KEY = {kind.key: kind for kind in KINDS}
@@ -245,16 +245,16 @@ def parse(name: str) -> Name:
     return Name(parts[1], int(parts[2]), parts[3], stem != name)
 
 
-def kind_of(name: str) -> Kind:
+def kind_of(name: str) -> MetricKind:
     """The row of a metric or of its floor; a plain row for a metric that the table does not have."""
     if custom := _CUSTOM.fullmatch(name):
         better: Better = "lower" if custom[2] == _ARROWS["lower"] else "higher"
-        return Kind(name, custom[1], better, is_principal=bool(custom[3]))
+        return MetricKind(name, custom[1], better, is_principal=bool(custom[3]))
     family, _, source, _ = parse(name)
-    return _BY_KEY.get(f"{family}_{source}") or _BY_KEY.get(family) or Kind(family, family)
+    return _BY_KEY.get(f"{family}_{source}") or _BY_KEY.get(family) or MetricKind(family, family)
 
 
-def asked(reads: Network | Literal["answers"], settings: Iterable[str]) -> list[Kind]:
+def asked(reads: Network | Literal["answers"], settings: Iterable[str]) -> list[MetricKind]:
     """The rows whose functions take this input, for a run with these entries in `run.metrics`."""
     return [kind for kind in KINDS if reads in kind.reads and kind.setting in ("", *settings)]
 

@@ -11,7 +11,7 @@ import msgspec
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
 from degan.storage.runs.verdict import Count, Value
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILE = "tests.json"
 
@@ -67,7 +67,7 @@ class _Stored(msgspec.Struct, frozen=True):
     tests: list[ModelTest]
 
 
-class Matrix(NamedTuple):
+class CrossTestMatrix(NamedTuple):
     """Each lone model at each site.
 
     Attributes:
@@ -85,7 +85,7 @@ class Matrix(NamedTuple):
     conflicts: list[str]
 
 
-def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> Matrix | None:
+def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | None:
     """The matrix of the tests of each seat; None without a lone model."""
     cells = {(one.owner, site): one for site, own in tests.items() for one in own if one.model == "alone"}
     if not cells:
@@ -99,7 +99,7 @@ def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> Matrix | None:
         own = cells.get((one.owner, one.owner))
         return one.owner not in conflicts or own is not None and one.weights == own.weights
 
-    return Matrix(
+    return CrossTestMatrix(
         metric=metric,
         better=estimate.better,
         owners=owners,
@@ -112,7 +112,7 @@ def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> Matrix | None:
 
 def write(home: Path, data_digest: str, tests: Sequence[ModelTest]) -> None:
     """Raises OSError."""
-    write_whole(home / FILE, msgspec.json.format(msgspec.json.encode(_Stored(data_digest, list(tests))), indent=1))
+    write_atomically(home / FILE, msgspec.json.format(msgspec.json.encode(_Stored(data_digest, list(tests))), indent=1))
 
 
 def read(home: Path, data_digest: str | None = None) -> list[ModelTest]:

@@ -68,7 +68,7 @@ class WithNoise(enum.Enum):
     BY_POLICY = "only if the site's policy says so; no epsilon covers it"
 
 
-class Reader(enum.Enum):
+class Audience(enum.Enum):
     """Who can read a kind."""
 
     WORKERS = "the other sites"
@@ -77,7 +77,7 @@ class Reader(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Kind:
+class MessageKind:
     """One kind of outgoing message or file.
 
     Attributes:
@@ -94,7 +94,7 @@ class Kind:
     when: str
     is_sent: Callable[[Experiment], bool]
     with_noise: WithNoise = WithNoise.WITHHELD
-    reader: Reader = Reader.WORKERS
+    reader: Audience = Audience.WORKERS
     details: Callable[[Experiment], list[str]] | None = None
     kept: str = ""
 
@@ -357,8 +357,8 @@ def _for_joiner(settings: Experiment) -> list[str]:
 # --- the table ------------------------------------------------------------------------------------------
 
 KINDS = (
-    Kind(("part",), "gradients or weights", "partial exchange", _in(PartialExchange), details=_trained),
-    Kind(
+    MessageKind(("part",), "gradients or weights", "partial exchange", _in(PartialExchange), details=_trained),
+    MessageKind(
         ("result",),
         "answers to a leader: weights, their changes, or a discriminator's gradients at generated images",
         "rounds",
@@ -366,7 +366,7 @@ KINDS = (
         WithNoise.NOISED,
         details=_answers,
     ),
-    Kind(
+    MessageKind(
         ("masked",),
         "answers to a leader, masked so that only their sum can be read",
         "a secure sum",
@@ -374,22 +374,24 @@ KINDS = (
         WithNoise.NOISED,
         details=_masked,
     ),
-    Kind(("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure, WithNoise.PUBLIC),
-    Kind(
+    MessageKind(
+        ("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure, WithNoise.PUBLIC
+    ),
+    MessageKind(
         ("seed", "attempt"),
         "the seed that opens a complete sum; as a leader, who is in a sum",
         "a secure sum",
         _is_secure,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("decline",),
         "that it sends no further answer in a round",
         "a secure sum; a script in rounds",
         lambda settings: _is_secure(settings) or _in(InRounds)(settings) and settings.is_script,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("model", "given", "smooth"),
         "weights, or the vectors of an algorithm; a leader's shared model and its EMA",
         "a graph; rounds",
@@ -397,7 +399,7 @@ KINDS = (
         WithNoise.NOISED,
         details=_shared,
     ),
-    Kind(
+    MessageKind(
         ("offer",),
         "networks for the neighbours, with their optimiser state, fitness and learning rates",
         "cellular; custom algorithms on a graph",
@@ -408,7 +410,7 @@ KINDS = (
             else [f"{_trained(settings)[0]}, with their optimiser state, fitness and learning rates"]
         ),
     ),
-    Kind(
+    MessageKind(
         ("bundle",),
         "the trained networks, once",
         "one shot, mixture",
@@ -416,7 +418,7 @@ KINDS = (
         details=_bundle,
         kept="the networks that this site has trained on its own",
     ),
-    Kind(
+    MessageKind(
         ("statistics", "state"),
         "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
         "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
@@ -426,27 +428,27 @@ KINDS = (
         WithNoise.EXACT,
         details=_buffers,
     ),
-    Kind(
+    MessageKind(
         ("asked", "moments"),
         "a leader's generated images or other vectors for a round, and its optimiser state",
         "multi-discriminator; custom algorithms in rounds",
         _may_ask,
         details=_asked,
     ),
-    Kind(
+    MessageKind(
         ("swap",),
         "a network with its optimiser state, for another worker",
         "multi-discriminator; custom algorithms in rounds",
         _may_swap,
         details=_swapped,
     ),
-    Kind(
+    MessageKind(
         ("pictures",),
         "images that it has synthesised from the classifiers, with their labels and losses",
         "one shot with `cooperate`",
         lambda settings: isinstance(settings.mode, OneShot) and settings.mode.cooperate,
     ),
-    Kind(
+    MessageKind(
         ("joiner",),
         "the networks and their optimiser state, for a worker that joins",
         "partial exchange; a graph; cellular",
@@ -454,13 +456,13 @@ KINDS = (
         WithNoise.DERIVED,
         details=_for_joiner,
     ),
-    Kind(
+    MessageKind(
         ("initial",),
         "the weights with which its script begins, or those that it has got in their place, for the other workers",
         "a script",
         lambda settings: _has_peers(settings) and settings.is_script,
     ),
-    Kind(
+    MessageKind(
         ("final",),
         "the final model, for workers that are away at the end and for the organiser of a study",
         "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
@@ -469,32 +471,32 @@ KINDS = (
         details=_final,
         kept="the final model",
     ),
-    Kind(
+    MessageKind(
         ("validation",),
         "with validation data, after each evaluation: its main metric on that data, and the number of cases",
         "partial exchange; a graph; rounds",
         _chooses_together,
     ),
-    Kind(
+    MessageKind(
         ("best",),
         "with validation data, the model of the best round, as the final one",
         "the same; not with `bus.keep_result_h: 0` or `run.keep_best: false`",
         lambda settings: _chooses_together(settings) and settings.bus.keep_result_h > 0 and settings.run.keep_best,
         kept="the model of the best round",
     ),
-    Kind(
+    MessageKind(
         ("samples",),
         "how many samples it has",
         "rounds; one shot and mixture, with `share_histograms`",
         _sends_samples,
     ),
-    Kind(
+    MessageKind(
         ("histogram",),
         "how many samples of each class it has",
         "rounds with `sampling: balanced` or `weighting: kl`; one shot with `share_histograms`",
         _sends_histogram,
     ),
-    Kind(
+    MessageKind(
         ("sums",),
         "once, before training: of a pretrained classifier, the number of images and the sum of their features by "
         "class, and the second moment of all features; of `degan.Standardise`, the count, the sum and the sum of "
@@ -503,46 +505,46 @@ KINDS = (
         _may_sum,
         details=_sums,
     ),
-    Kind(
+    MessageKind(
         ("masked_sums", "total"),
         "`sums`, masked so that only their total can be read",
         "the same, with a secure sum",
         lambda settings: _is_secure(settings) and _may_sum(settings),
         details=_masked_sums,
     ),
-    Kind(
+    MessageKind(
         ("summary",),
         "which classes it has, the mean and standard deviation of each colour channel, and its classifier's accuracy",
         "one shot",
         _in(OneShot),
     ),
-    Kind(
+    MessageKind(
         ("range",),
         "if its images fit no standard value range, a checksum of their extreme values, which narrows these down",
         "the split `own` without `data.window`, `data.classes` and `data.channels`",
         _infers_range,
     ),
-    Kind(
+    MessageKind(
         ("digest",),
         "the size and a digest of the dataset",
         "all splits but `own`",
         lambda settings: _has_peers(settings) and settings.deals_samples,
     ),
-    Kind(("losses",), "the losses of each round, to the leader", "rounds", _in(InRounds)),
-    Kind(
+    MessageKind(("losses",), "the losses of each round, to the leader", "rounds", _in(InRounds)),
+    MessageKind(
         ("metrics",),
         "its newest losses, timings and counters of the exchange, how many samples it has trained on, and each metric "
         "that is one number, with the number of cases and patients that it was measured on",
         "always",
         _has_peers,
     ),
-    Kind(
+    MessageKind(
         ("by_class",),
         "its newest metrics by class, on the test data that all workers have",
         "all splits but `own`; never in a study",
         lambda settings: _has_peers(settings) and settings.deals_samples and not _is_site(settings),
     ),
-    Kind(
+    MessageKind(
         ("report",),
         "when it finishes, stops or fails, for the organiser's table: in how many rounds or steps it has trained, "
         "each metric that is one number at the last and the best of them, digests of its settings, class names and "
@@ -551,7 +553,7 @@ KINDS = (
         _is_site,
         details=_report,
     ),
-    Kind(
+    MessageKind(
         ("verdict",),
         "its verdict, or why it has none: its metric alone and together, the interval, and the numbers of test "
         "samples, patients and batches; the same for the classes that it trains on, as one group; with `run.personal` "
@@ -559,49 +561,49 @@ KINDS = (
         "a study with `run.share_verdict`",
         lambda settings: _is_site(settings) and settings.run.share_verdict,
     ),
-    Kind(
+    MessageKind(
         ("curves",),
         "each metric that is one number at each evaluation, the rounds in which it has trained, and its versions of "
         "degan, PyTorch and Python",
         "a study with `run.share_curves`",
         lambda settings: _is_site(settings) and settings.run.share_curves,
     ),
-    Kind(
+    MessageKind(
         ("class_metrics",),
         "the name, number of test samples and accuracy of each class, with a verdict also alone; of a class with one "
         "to four test samples only the name",
         "a study with `run.share_classes`",
         lambda settings: _is_site(settings) and settings.run.share_classes,
     ),
-    Kind(
+    MessageKind(
         ("lone_model",),
         "the model that it has trained on its own data alone, for the other sites to test",
         "`run.cross_test`, unless `run.share_lone_model: false`",
         lambda settings: settings.run.cross_test and settings.run.share_lone_model,
         kept="this site's lone model",
     ),
-    Kind(
+    MessageKind(
         ("lone_state",),
         "whether it is still training its lone model, and whether it shares it",
         "`run.cross_test`",
         lambda settings: settings.run.cross_test,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("tests",),
         "for each model that it has tested: the metrics with their intervals, the numbers of test samples and "
         "patients, and how many samples it left out because the model has seen them",
         "a study with `run.cross_test` or `run.evaluate_only`; a seat of `run.test_sites`",
         lambda settings: _is_site(settings) and (settings.run.cross_test or _only_tests(settings)),
     ),
-    Kind(
+    MessageKind(
         ("progress",),
         "its step, and how many bytes it has sent and received",
         "with noise or a secure sum",
         lambda settings: has_noise(settings) or _is_secure(settings),
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("hello",),
         "what all workers must agree on (settings, class names or their digest, channels, bit depth, shapes and "
         "checksums of the initial networks and the code), and the steps of its checkpoints",
@@ -609,7 +611,7 @@ KINDS = (
         _has_peers,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("lease",),
         "a heartbeat: its step, clock, process ID and start time, the workers that it sees, and the machine's name (in "
         "a study, a pseudonym)",
@@ -622,7 +624,7 @@ KINDS = (
             + ("a pseudonym of this machine" if settings.seats else "the name of this machine")
         ],
     ),
-    Kind(
+    MessageKind(
         ("round_start", "round_end"),
         "as a leader, announcements of rounds: who takes part, whose answer counted, and the class totals of balanced "
         "sampling",
@@ -631,7 +633,7 @@ KINDS = (
         WithNoise.PUBLIC,
         details=_announced,
     ),
-    Kind(
+    MessageKind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
         "control messages: requests for a model, to join and to stop, and that it leaves or finishes, with digests "
         "of its settings, class names and final weights",
@@ -639,21 +641,21 @@ KINDS = (
         _has_peers,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("notice",),
         "if it is refused, the reason, with the agreed values that differ; that its script has failed",
         "always",
         _has_peers,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("service",),
         "that its service is online, each experiment's state, and why it declines one",
         "`degan serve`; in its log",
         lambda settings: False,
         WithNoise.PUBLIC,
     ),
-    Kind(
+    MessageKind(
         ("stats",),
         "without its small classes: samples, patients, brightness, contrast and colour by class, image sizes, "
         "intensity histograms, and counts of what is left out",
@@ -661,42 +663,42 @@ KINDS = (
         lambda settings: False,
         WithNoise.BY_POLICY,
     ),
-    Kind(
+    MessageKind(
         ("masked_stats",),
         "its statistics, masked so that only their total can be read; and that total",
         "`degan stats`, with the policy `stats: sum`",
         lambda settings: False,
         WithNoise.BY_POLICY,
     ),
-    Kind(
+    MessageKind(
         ("stats_offer",),
         "its signed public keys and conditions for a sum, or why it sends no statistics, such as too few patients",
         "`degan stats`",
         lambda settings: False,
         WithNoise.BY_POLICY,
     ),
-    Kind(
+    MessageKind(
         ("connection",),
         "this machine's network address, the names of the run, the worker and its streams, and the time and size of "
         "each message",
         "always; not in the record",
         _has_peers,
         WithNoise.PUBLIC,
-        Reader.SERVER,
+        Audience.SERVER,
     ),
-    Kind(
+    MessageKind(
         ("run_folder",),
         "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images",
         "`degan hosts`, `degan collect`",
         lambda settings: False,
-        reader=Reader.LAUNCHER,
+        reader=Audience.LAUNCHER,
     ),
-    Kind(
+    MessageKind(
         ("real_images",),
         "files that may show real images, such as reals.png, nearest.png and reports",
         "the same; with the split `own` only with `--real-images`",
         lambda settings: False,
-        reader=Reader.LAUNCHER,
+        reader=Audience.LAUNCHER,
     ),
 )
 BY_NAME = {name: kind for kind in KINDS for name in kind.names}
@@ -712,7 +714,7 @@ WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "he
 # --- its readers ----------------------------------------------------------------------------------------
 
 
-def sent_in(settings: Experiment) -> list[Kind]:
+def sent_in(settings: Experiment) -> list[MessageKind]:
     """The kinds that a worker of this experiment may send, and no others."""
     is_noisy = has_noise(settings)
     kinds = [kind for kind in KINDS if kind.names[0] in WITH_SECURE_SUM] if _is_secure(settings) else KINDS
@@ -724,7 +726,7 @@ def sent_in(settings: Experiment) -> list[Kind]:
     ]
 
 
-def of_statistics(share: Share) -> list[Kind]:
+def of_statistics(share: Share) -> list[MessageKind]:
     """The kinds that a site with this policy may send for `degan stats`, and no others."""
     return [BY_NAME["stats" if share == "site" else "masked_stats"], BY_NAME["stats_offer"]]
 
@@ -745,7 +747,7 @@ def without_noise(settings: Experiment) -> list[str]:
     return [phrase for kind in exact for phrase in kind.phrases(settings)]
 
 
-def leaving(settings: Experiment, reader: Reader = Reader.WORKERS) -> list[str]:
+def leaving(settings: Experiment, reader: Audience = Audience.WORKERS) -> list[str]:
     """What leaves a worker of this experiment for one reader, a line for each kind."""
     return [kind.words(settings) for kind in sent_in(settings) if kind.reader is reader]
 
@@ -754,7 +756,7 @@ def disclosure(settings: Experiment) -> list[str]:
     """The lines that a site sees before it sends anything."""
     lines = ["To the other sites alone go:", *(f"  - {line}" for line in leaving(settings))]
     lines += ["The organiser can read all of this too."] if _is_site(settings) else []
-    lines += [f"The relay sees {line}." for line in leaving(settings, Reader.SERVER)]
+    lines += [f"The relay sees {line}." for line in leaving(settings, Audience.SERVER)]
     return [*lines, *closing_lines(settings)]
 
 
@@ -790,7 +792,7 @@ def as_table() -> str:
     """The table in Markdown, for docs/outgoing.md."""
     rows = [("in the record", "content", "when", "who can read it", "with noise"), ("---",) * 5]
     for kind in KINDS:
-        with_noise = "as without" if kind.reader is Reader.LAUNCHER else kind.with_noise.value
+        with_noise = "as without" if kind.reader is Audience.LAUNCHER else kind.with_noise.value
         names = ", ".join(f"`{name}`" for name in kind.names)
         rows.append((names, kind.what, kind.when, kind.reader.value, with_noise))
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)

@@ -87,7 +87,7 @@ def rows(settings: Experiment) -> list[tuple[str, str, str]]:
         (
             ", ".join(kind.names),
             kind.words(settings),
-            kind.reader.value + organiser * (kind.reader is outgoing.Reader.WORKERS),
+            kind.reader.value + organiser * (kind.reader is outgoing.Audience.WORKERS),
         )
         for kind in outgoing.sent_in(settings)
     ]

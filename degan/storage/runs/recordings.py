@@ -23,7 +23,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.folder import worker_folders
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 
 FOLDER, STATISTICS = "received", ".statistics"
@@ -71,7 +71,7 @@ class Recorder:
         try:
             self._folder.mkdir(exist_ok=True)
             step = -(-round // self._rounds_a_step)
-            write_whole(path, lambda temporary: save_file(arrays, temporary, {STEP: str(step)}))
+            write_atomically(path, lambda temporary: save_file(arrays, temporary, {STEP: str(step)}))
         except (OSError, SafetensorError) as error:
             if not self._has_failed:
                 self._log(f"cannot record in {self._folder}: {error}; continuing without it")

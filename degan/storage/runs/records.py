@@ -1,4 +1,4 @@
-"""The lines that workers write, as records: a `Worker` of statistics, and the metrics of all.
+"""The lines that workers write, as records: a `WorkerRecord` of statistics, and the metrics of all.
 
 Lines are added one by one, in the order of the files, so the same records serve a folder that is read at once and one
 that is followed while it grows. These rules always hold:
@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from degan.storage.runs import metrics, thinning
 from degan.storage.runs.lines import Line
-from degan.storage.runs.renamed_keys import in_todays_words
+from degan.storage.runs.renamed_keys import with_current_keys
 
 COUNTERS = (
     "time_s",
@@ -42,7 +42,7 @@ FAULTS = ("dropped", "offences", "alone_steps")
 SUMMED = ("step_s", "wait_s", "data_s")
 
 
-class Sample(NamedTuple):
+class SeriesPoint(NamedTuple):
     """A value at a step; `seconds` is the worker's training time there. None means unknown or not finite."""
 
     step: int
@@ -67,7 +67,7 @@ class Sum(NamedTuple):
 
 
 @dataclass
-class Worker:
+class WorkerRecord:
     """One worker's lines of stats.jsonl.
 
     Attributes:
@@ -99,10 +99,10 @@ class Worker:
 
     def add(self, raw: Line) -> bool:
         """Add a line of stats.jsonl; False if the line has no step."""
-        step = whole(raw.get("step"))
+        step = as_count(raw.get("step"))
         if step is None:
             return False
-        line = {"time_s": None, **in_todays_words(raw), "step": step}
+        line = {"time_s": None, **with_current_keys(raw), "step": step}
         self._go_back_to(step)
         self._count(line)
         self.lines.append(line)
@@ -125,12 +125,12 @@ class Worker:
         """Whether the worker went back to an earlier step, or a counter fell."""
         return bool(self.restarts or self._base)
 
-    def series(self, key: str) -> list[Sample]:
+    def series(self, key: str) -> list[SeriesPoint]:
         """One sample for each line that has `key`.
 
         Lines without the key are no gap: a worker that did not train in a round has no loss of that round.
         """
-        return [Sample(line["step"], line["time_s"], number(line[key])) for line in self.lines if key in line]
+        return [SeriesPoint(line["step"], line["time_s"], number(line[key])) for line in self.lines if key in line]
 
     def newest(self, key: str) -> float | None:
         """The value of `key` in the newest line; None where this is not a finite number."""
@@ -259,7 +259,7 @@ class Records:
     the round that each worker has chosen on validation data.
     """
 
-    workers: dict[int, Worker] = field(default_factory=dict)
+    workers: dict[int, WorkerRecord] = field(default_factory=dict)
     measures: dict[str, dict[int, dict[int, float | None]]] = field(default_factory=dict)
     lists: dict[str, dict[int, dict[int, list[float | None]]]] = field(default_factory=dict)
     details: dict[str, dict[int, Line]] = field(default_factory=dict)
@@ -267,17 +267,17 @@ class Records:
 
     def add_metric(self, line: Line) -> bool:
         """Add a line of metrics.jsonl; False if the line has no step."""
-        step = whole(line.get("step"))
-        worker = whole(line.get("worker"))
+        step = as_count(line.get("step"))
+        worker = as_count(line.get("worker"))
         name = line.get("metric")
         if step is None:
             return False
         if worker is not None and isinstance(name, str):
             name = metrics.name_in(line)
             value = line.get("value")
-            self.workers.setdefault(worker, Worker(worker))
+            self.workers.setdefault(worker, WorkerRecord(worker))
             self.details.setdefault(name, {})[worker] = line
-            if (best := whole(line.get("best_step"))) is not None:
+            if (best := as_count(line.get("best_step"))) is not None:
                 self.best_steps[worker] = best
             if isinstance(value, list):
                 self.lists.setdefault(name, {}).setdefault(worker, {})[step] = [number(each) for each in value]
@@ -285,10 +285,12 @@ class Records:
                 self.measures.setdefault(name, {}).setdefault(worker, {})[step] = number(value)
         return True
 
-    def measured(self, name: str) -> dict[int, list[Sample]]:
+    def measured(self, name: str) -> dict[int, list[SeriesPoint]]:
         """The samples of a metric by worker, each by ascending step."""
         return {
-            worker: [Sample(step, self.workers[worker].seconds_at(step), value) for step, value in sorted(at.items())]
+            worker: [
+                SeriesPoint(step, self.workers[worker].seconds_at(step), value) for step, value in sorted(at.items())
+            ]
             for worker, at in sorted(self.measures.get(name, {}).items())
         }
 
@@ -300,7 +302,7 @@ def number(value: object) -> float | None:
     return None
 
 
-def whole(value: object) -> int | None:
+def as_count(value: object) -> int | None:
     """`value` as a count; None unless it is a non-negative integer."""
     count = number(value)
     return int(count) if count is not None and count >= 0 and count.is_integer() else None

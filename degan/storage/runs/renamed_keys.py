@@ -13,7 +13,7 @@ STATS = {"strikes": "offences", "muted": "banned"}
 REASONS = {"muted": "banned", "seal": "mac"}
 
 
-def in_todays_words(line: dict[str, Any]) -> dict[str, Any]:
+def with_current_keys(line: dict[str, Any]) -> dict[str, Any]:
     """A copy of a line of stats.jsonl with the current keys; a new key that is already in the line is kept."""
     renamed = dict(line)
     for old, new in STATS.items():

@@ -17,7 +17,7 @@ from degan.storage.runs.model_tests import ModelTest
 from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.site_details import ByClass, History
 from degan.storage.runs.verdict import Count, Verdict
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 FILE = "sites.json"
 # The key of the weights' digest in the values of the final model's checkpoint.
@@ -52,7 +52,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     tests: list[ModelTest] = []
 
 
-class Site(msgspec.Struct, frozen=True):
+class SiteRecord(msgspec.Struct, frozen=True):
     """One seat; `state` is that of `launch.status.remote`, and `provenance` that of its newest record."""
 
     worker: Count
@@ -74,34 +74,34 @@ class Study(msgspec.Struct, frozen=True):
         experiment: as in `Provenance`; "" in a folder of degan 0.2.0.
     """
 
-    sites: list[Site]
+    sites: list[SiteRecord]
     digests: dict[str, str] = {}
     experiment: str = ""
 
 
-def vote(found: Sequence[Site], board: str = provenance.RESULT) -> Vote:
+def vote(found: Sequence[SiteRecord], board: str = provenance.RESULT) -> Vote:
     """What the sites that have finished this experiment say about the model of a board."""
     finished = [site for site in found if site.state != OTHER_SETTINGS]
     return provenance.agreed_model([site.provenance for site in finished if site.provenance], board)
 
 
-def final_step(found: Sequence[Site], settings: Experiment, board: str = provenance.RESULT) -> int:
+def final_step(found: Sequence[SiteRecord], settings: Experiment, board: str = provenance.RESULT) -> int:
     """The step of the model on a board, which most sites name."""
     return vote(found, board).step or settings.run.steps
 
 
-def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
+def compared(found: Sequence[SiteRecord], settings: Experiment) -> list[SiteRecord]:
     """The sites after comparing their provenances: marked `OTHER_SETTINGS`, without metrics, or `OTHER_MODEL`."""
     known = {site.name: site.provenance for site in found if site.provenance}
     foreign = known.keys() - provenance.current(settings, known).keys()
     found = [
-        Site(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance) if site.name in foreign else site
+        SiteRecord(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance) if site.name in foreign else site
         for site in found
     ]
     votes = vote(found)
     classes = Counter(one.classes for seat, one in known.items() if seat not in foreign and one.classes)
 
-    def agrees(site: Site) -> bool:
+    def agrees(site: SiteRecord) -> bool:
         if site.provenance is None:
             return True
         if site.provenance.classes and 2 * classes[site.provenance.classes] <= classes.total():
@@ -120,7 +120,7 @@ def compared(found: Sequence[Site], settings: Experiment) -> list[Site]:
     ]
 
 
-def is_mixed_by_leader(settings: Experiment) -> bool:
+def is_mixed_by_organiser(settings: Experiment) -> bool:
     """Whether the organiser mixes the final model from the sites' generators; a custom algorithm may differ."""
     if isinstance(settings.mode, Cellular):
         return outgoing.is_sent(settings, "final")
@@ -145,4 +145,4 @@ def read(folder: Path) -> Study | None:
 
 def write(folder: Path, study: Study) -> None:
     """Raises OSError."""
-    write_whole(folder / FILE, msgspec.json.format(msgspec.json.encode(study), indent=1))
+    write_atomically(folder / FILE, msgspec.json.format(msgspec.json.encode(study), indent=1))

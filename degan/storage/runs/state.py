@@ -10,7 +10,7 @@ from degan.utils.locks import is_locked
 from degan.utils.pid_files import holder
 
 
-class State(NamedTuple):
+class RunState(NamedTuple):
     """A run at one moment.
 
     Attributes:
@@ -29,10 +29,10 @@ class State(NamedTuple):
     changed_s: float
 
 
-def of_run(run: Run) -> State:
+def of_run(run: Run) -> RunState:
     """The state of a run, by the workers whose records are in its folder."""
     states = {number: of_worker(run, number) for number in run.workers if number not in run.absent}
-    state = State("stopped", "", facts.steps(run) or 0, run.planned_steps, None, changed_s(run.folder))
+    state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, changed_s(run.folder))
     if training := [number for number, name in states.items() if name == "training"]:
         return state._replace(name="running", left_s=_left_s(run, training))
     why = _failure(run, [number for number, name in states.items() if name == "stopped"])

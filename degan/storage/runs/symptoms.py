@@ -12,7 +12,7 @@ from typing import NamedTuple
 from degan.settings.schema.data import POINTS
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import facts, metrics
-from degan.storage.runs.records import Records, Worker, number
+from degan.storage.runs.records import Records, WorkerRecord, number
 
 # At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
 NEAR_ZERO = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
@@ -125,7 +125,7 @@ def _won(records: Records, settings: Experiment) -> dict[int, str]:
     return evidence
 
 
-def _recent_losses(worker: Worker, settings: Experiment) -> list[float | None]:
+def _recent_losses(worker: WorkerRecord, settings: Experiment) -> list[float | None]:
     """The discriminator's losses in the last `STRETCH_BATCHES`; empty if the record is shorter."""
     now = _batches(worker.step or 0, worker.newest("images"), settings)
     losses: list[float | None] = []
@@ -162,11 +162,11 @@ def _alike(records: Records, settings: Experiment) -> dict[int, str]:
     return evidence
 
 
-def _is_trained(worker: Worker, step: int, settings: Experiment) -> bool:
+def _is_trained(worker: WorkerRecord, step: int, settings: Experiment) -> bool:
     return _batches(step, worker.count_at("images", step), settings) >= BEGINNING_BATCHES
 
 
-def _may_lack_classes(worker: Worker, settings: Experiment) -> bool:
+def _may_lack_classes(worker: WorkerRecord, settings: Experiment) -> bool:
     """Whether the worker trains alone, on a shard that need not have all classes."""
     split = settings.data.split.__struct_config__.tag
     if split in ("iid", "all") or (split == "own" and settings.workers == 1):
@@ -183,7 +183,7 @@ def _batches(step: int, images: float | None, settings: Experiment) -> float:
     return max(step, (images or 0) / settings.data.batch_size)
 
 
-def _newest(records: Records, kind: metrics.Kind) -> dict[int, tuple[int, str, float | None]]:
+def _newest(records: Records, kind: metrics.MetricKind) -> dict[int, tuple[int, str, float | None]]:
     """(step, name, value) of each worker's newest evaluation."""
     evaluations = sorted(
         (max(values), name, worker)

@@ -11,7 +11,7 @@ import msgspec
 
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # In a worker's folder.
 FILE = "verdict.json"
@@ -144,7 +144,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 def write(home: Path, verdict: Verdict) -> None:
     """Write the verdict into a worker's folder, atomically. Raises OSError."""
-    write_whole(home / FILE, json.dumps(msgspec.to_builtins(verdict), indent=1) + "\n")
+    write_atomically(home / FILE, json.dumps(msgspec.to_builtins(verdict), indent=1) + "\n")
 
 
 def read(home: Path) -> Verdict | None:

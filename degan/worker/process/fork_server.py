@@ -43,7 +43,7 @@ from degan.utils import console
 from degan.utils.forking import descriptors, fork, in_fork, why_not_forked
 
 
-class Call(NamedTuple):
+class WorkerRequest(NamedTuple):
     """A request to start one worker.
 
     Attributes:
@@ -61,10 +61,12 @@ PREPARATION = 0
 # The poll interval for exited forks; not every Python has pidfds, which could wake the server.
 POLL_S = 0.02
 # Reports the exit code of a call whose process continues.
-ReportExit = Callable[[Call, int], None]
+ReportExit = Callable[[WorkerRequest, int], None]
 
 
-def serve(connection: Connection, run: Callable[[Sequence[Call], ReportExit], int], is_apart: bool = False) -> None:
+def serve(
+    connection: Connection, run: Callable[[Sequence[WorkerRequest], ReportExit], int], is_apart: bool = False
+) -> None:
     """Fork the requested processes and report their exits, until the client closes the connection.
 
     Args:
@@ -72,9 +74,9 @@ def serve(connection: Connection, run: Callable[[Sequence[Call], ReportExit], in
         is_apart: whether each call gets a process of its own, also where the client asks for fewer processes.
     """
     # The calls of each process, by its pid.
-    forks: dict[int, Sequence[Call]] = {}
+    forks: dict[int, Sequence[WorkerRequest]] = {}
 
-    def begin(calls: Sequence[Call], gate: tuple[int, int]) -> int:
+    def begin(calls: Sequence[WorkerRequest], gate: tuple[int, int]) -> int:
         os.setsid()
         _write_to(calls[0].log)
         _pass(gate)
@@ -89,7 +91,7 @@ def serve(connection: Connection, run: Callable[[Sequence[Call], ReportExit], in
             except EOFError:
                 return
             gate = os.pipe()
-            groups = [[Call(**call) for call in asked] for asked in message["processes"]]
+            groups = [[WorkerRequest(**call) for call in asked] for asked in message["processes"]]
             if is_apart:
                 groups = [[call] for group in groups for call in group]
             for calls in groups:
@@ -153,7 +155,7 @@ def _serve_run(argv: list[str]) -> int:
         group,
         prepare,
     )
-    from degan.worker.process.origin import Origin
+    from degan.worker.process.origin import ProcessContext
     from degan.worker.process.signals import ThreadSignals
 
     threads = torch.get_num_threads()
@@ -177,16 +179,16 @@ def _serve_run(argv: list[str]) -> int:
     # The versions of the packages are looked up once.
     environment.describe([], {})
 
-    def run(calls: Sequence[Call], report_exit: ReportExit) -> int:
+    def run(calls: Sequence[WorkerRequest], report_exit: ReportExit) -> int:
         if reason:
             os.execv(sys.executable, [sys.executable, "-m", "degan.worker", *calls[0].words])
         torch.set_num_threads(threads)
 
-        def work(call: Call, signals: ThreadSignals | None = None, stream: TextIO | None = None) -> int:
+        def work(call: WorkerRequest, signals: ThreadSignals | None = None, stream: TextIO | None = None) -> int:
             command_line = [sys.executable, "-m", "degan.worker", *call.words]
             # A call begins with the worker's number.
             own_data = data[int(call.words[0])] if settings.data.site_roots else data[0]
-            return worker.main(call.words, Origin(command_line, signals, stream, settings, own_data))
+            return worker.main(call.words, ProcessContext(command_line, signals, stream, settings, own_data))
 
         if len(calls) == 1:
             return work(calls[0])

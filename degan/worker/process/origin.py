@@ -10,7 +10,7 @@ from degan.settings import Experiment
 from degan.worker.process.signals import ThreadSignals
 
 
-class Origin(NamedTuple):
+class ProcessContext(NamedTuple):
     """What a worker inherits from its process.
 
     Attributes:
@@ -35,4 +35,4 @@ class Origin(NamedTuple):
 
 
 # A dedicated process that has loaded nothing yet.
-OWN_PROCESS = Origin()
+OWN_PROCESS = ProcessContext()

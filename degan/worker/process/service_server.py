@@ -15,17 +15,17 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 
 from degan.worker.process import fork_server
-from degan.worker.process.origin import Origin
+from degan.worker.process.origin import ProcessContext
 
 # The first step of a torch.optim optimiser imports torch._dynamo, which takes seconds.
 PRELOADED = ("torch", "torch._dynamo", "degan.worker.incarnation")
 
 
-def _run(calls: Sequence[fork_server.Call], report: object) -> int:
+def _run(calls: Sequence[fork_server.WorkerRequest], report: object) -> int:
     environment, module, *arguments = calls[0].words
     os.environ.update(json.loads(environment))
     main = importlib.import_module(f"{module}.__main__").main
-    origin = [Origin([sys.executable, "-m", module, *arguments])] if module == "degan.worker" else []
+    origin = [ProcessContext([sys.executable, "-m", module, *arguments])] if module == "degan.worker" else []
     return int(main(arguments, *origin))
 
 

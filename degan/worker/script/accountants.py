@@ -16,7 +16,7 @@ import safetensors.torch
 
 from degan.errors import UsageError
 from degan.training import state_tree
-from degan.utils.atomic import restore_earlier, whole_folder
+from degan.utils.atomic import atomic_folder, restore_earlier
 
 FOLDER, FILE = "accountants", "state.safetensors"
 
@@ -45,7 +45,7 @@ class Accountants:
             return
         data = safetensors.torch.save(state_tree.flatten([one.state_dict() for one in self._accountants]))
         try:
-            with whole_folder(self._folder, may_replace=True, is_durable=True) as folder:
+            with atomic_folder(self._folder, may_replace=True, is_durable=True) as folder:
                 (folder / FILE).write_bytes(data)
         except OSError as error:
             raise UsageError(

@@ -29,7 +29,7 @@ from degan.worker.script.accountants import Accountants
 from degan.worker.script.evidence import ScoreTracker
 from degan.worker.script.place import RoundsCall
 from degan.worker.script.samplers import reseed_samplers
-from degan.worker.script.site import Site, StopScript
+from degan.worker.script.site import ScriptSite, StopScript
 from degan.worker.script.turns import Finished, Train, Trained
 
 TRAIN, FINISH, STOP = "train", "finish", "stop"
@@ -50,7 +50,7 @@ class Rounds:
         evidence: the results of `degan.score`.
     """
 
-    site: Site | None = None
+    site: ScriptSite | None = None
 
     def __init__(self, networks: dict[str, nn.Module], total: int):
         self.networks, self._total = networks, total
@@ -189,7 +189,7 @@ class WorkerRounds(Rounds):
         self.is_finished = kind == FINISH
         self._sums = self._changing_sums()
 
-    def _ask(self, site: Site, kept: Any) -> tuple[str, int, Any]:
+    def _ask(self, site: ScriptSite, kept: Any) -> tuple[str, int, Any]:
         """Hand the result of a pass, if any, to the worker, and load the next weights; returns what all ranks do."""
         if kept is None:
             # The script may have loaded weights since it called `rounds`.
@@ -216,7 +216,7 @@ class WorkerRounds(Rounds):
         tensors = self._tensors.now()
         return sums_of([tensors[name] for name in self._changing]) if self.site else []
 
-    def _check_trained(self, site: Site) -> None:
+    def _check_trained(self, site: ScriptSite) -> None:
         """Refuse a loop that trains another model than the shared one. Raises UsageError."""
         is_idle = self._changing_sums() == self._sums
         self._call.check_kept(is_idle)

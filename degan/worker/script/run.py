@@ -23,8 +23,8 @@ from degan.utils.import_names import importing_from
 from degan.worker.incarnation import Incarnation
 from degan.worker.script import environment, rounds, site
 from degan.worker.script.place import at_line
-from degan.worker.script.site import Site, StopScript
-from degan.worker.script.starting import Starting
+from degan.worker.script.site import ScriptSite, StopScript
+from degan.worker.script.starting import StartupLock
 from peers.errors import PeersError
 
 # How long the other ranks may keep running after rank 0 has ended.
@@ -48,16 +48,16 @@ def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
     return 0
 
 
-def run(first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False) -> int:
+def run(first: Incarnation, command: Sequence[str], starting: StartupLock, is_dry: bool = False) -> int:
     """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
     # The script may change the working directory.
     first = dataclasses.replace(first, out=first.out.absolute())
-    here = Site(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
+    here = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
     with contextlib.nullcontext() if is_dry else _announcing_failure(here):
         return _run(here, first, command, starting)
 
 
-def _run(here: Site, first: Incarnation, command: Sequence[str], starting: Starting) -> int:
+def _run(here: ScriptSite, first: Incarnation, command: Sequence[str], starting: StartupLock) -> int:
     settings = first.settings
     script = command[0]
     os.environ.update(environment.of_site(settings, first.worker))
@@ -87,7 +87,7 @@ def _run(here: Site, first: Incarnation, command: Sequence[str], starting: Start
 
 
 @contextlib.contextmanager
-def _announcing_failure(here: Site) -> Iterator[None]:
+def _announcing_failure(here: ScriptSite) -> Iterator[None]:
     """A context in which an error before the loop tells the other workers not to wait for this one."""
     try:
         yield
@@ -97,7 +97,7 @@ def _announcing_failure(here: Site) -> Iterator[None]:
         raise
 
 
-def _announce_failure(here: Site) -> None:
+def _announce_failure(here: ScriptSite) -> None:
     if not connect.skips_failed_workers(here.settings):
         return
     # A launcher's Redis ends with the run. On any other, a lasting notice would mislead the next attempt.
@@ -155,7 +155,7 @@ def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
 
 
 @contextlib.contextmanager
-def _other_ranks(here: Site) -> Iterator[None]:
+def _other_ranks(here: ScriptSite) -> Iterator[None]:
     """A context in which this process is rank 0 of `script.ranks`. Raises UsageError: another rank has failed."""
     count = here.settings.script.ranks
     if count == 1 or environment.is_under_torchrun():
@@ -179,7 +179,7 @@ def _other_ranks(here: Site) -> Iterator[None]:
             child.wait()
 
 
-def _watch(here: Site, children: Sequence[subprocess.Popen[bytes]], is_over: threading.Event) -> None:
+def _watch(here: ScriptSite, children: Sequence[subprocess.Popen[bytes]], is_over: threading.Event) -> None:
     """End the process if a rank fails before the loop, where rank 0 would wait half an hour for it."""
     while not is_over.wait(POLL_S) and rounds.current() is None:
         for rank, child in enumerate(children, start=1):

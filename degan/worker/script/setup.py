@@ -12,7 +12,7 @@ import torch
 
 import degan.settings
 from degan import user_code
-from degan.data.dataset_summary import UNLABELLED, Found
+from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.metrics.metric import Metric
@@ -26,7 +26,7 @@ from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.setup import Setup
 
 if TYPE_CHECKING:
-    from degan.worker.script.site import Site
+    from degan.worker.script.site import ScriptSite
 
 KEPT, EXACT, MODE = "keep.", "exact.", "mode."
 # The script may read anything, so its data has no digest.
@@ -38,7 +38,7 @@ class ScriptShard(Shard):
 
     wait_s = 0.0
 
-    def __init__(self, count: int, script: Site):
+    def __init__(self, count: int, script: ScriptSite):
         self._count, self._script = count, script
 
     def close(self) -> None:
@@ -52,7 +52,7 @@ class ScriptShard(Shard):
         return self._count * self._script.passes
 
 
-class ScriptData(Found, frozen=True):
+class ScriptData(DatasetSummary, frozen=True):
     """The record of a script's data."""
 
     def summary(self) -> str:
@@ -71,11 +71,11 @@ class ScriptSetup(Setup):
     """
 
     learner: ScriptLearner
-    script: Site
+    script: ScriptSite
     record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
 
     @classmethod
-    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: Site) -> ScriptSetup:
+    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: ScriptSite) -> ScriptSetup:
         samples = learner.samples
         root = settings.data.folder or ""
         found = ScriptData(

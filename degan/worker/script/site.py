@@ -28,7 +28,7 @@ from degan.worker.console import Console
 from degan.worker.incarnation import Incarnation
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.script.setup import ScriptSetup
-from degan.worker.script.starting import Starting
+from degan.worker.script.starting import StartupLock
 from degan.worker.script.turns import Ended, Exited, Finished, Left, Stopped, ToScript, ToWorker, Train, Trained, Turns
 from degan.worker.setup import Setup
 
@@ -37,7 +37,7 @@ class StopScript(SystemExit):
     """Ends a script whose model is not the final one, so that the code after its loop does not run."""
 
 
-class Site:
+class ScriptSite:
     """The worker of a running script.
 
     Args:
@@ -61,7 +61,7 @@ class Site:
 
     learner: ScriptLearner
 
-    def __init__(self, first: Incarnation, command: Sequence[str], starting: Starting, is_dry: bool = False):
+    def __init__(self, first: Incarnation, command: Sequence[str], starting: StartupLock, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
         self.command = list(command)
         self.folder = Path.cwd()
@@ -195,13 +195,13 @@ class Site:
 class _Process:
     """Holds the site of this process."""
 
-    site: Site | None = None
+    site: ScriptSite | None = None
 
 
-def current() -> Site | None:
+def current() -> ScriptSite | None:
     """The site of this process; None unless `degan.worker` runs the script here."""
     return _Process.site
 
 
-def install(site: Site | None) -> None:
+def install(site: ScriptSite | None) -> None:
     _Process.site = site

@@ -18,7 +18,7 @@ FILE = "starting"
 TELL_AFTER_S = 5.0
 
 
-class Starting:
+class StartupLock:
     """A lock that is held until the script reaches its loop. It needs the worker's folder, which a launcher creates."""
 
     def __init__(self, home: Path):

@@ -40,7 +40,7 @@ from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import LINE_S
 from degan.worker.script import environment, own_files, rounds, without_peers
 from degan.worker.script.evidence import ScoreTracker
-from degan.worker.script.site import Site
+from degan.worker.script.site import ScriptSite
 from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 
 POLL_S = 0.1
@@ -79,7 +79,7 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
         console.record_activity(None)
 
 
-def _stored(site: Site, step: int, test: Scores | None) -> Verdict | None:
+def _stored(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
     """The verdict of an earlier start with the same result, which avoids training again."""
     found = record.read(site.home)
     if found is None or found.overall is None or test is None or found.step != step:
@@ -90,7 +90,7 @@ def _stored(site: Site, step: int, test: Scores | None) -> Verdict | None:
     return found if is_same and (found.personal is not None) == site.settings.run.personal else None
 
 
-def _judge(site: Site, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
+def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
     own_models.remove(site.home, "alone")
     own_models.remove(site.home, "personal")
     together = evidence.test
@@ -129,7 +129,7 @@ class _Reruns:
     """
 
     def __init__(
-        self, site: Site, step: int, folder: Path, together: Scores, has_repeated: bool, tick: Callable[[], None]
+        self, site: ScriptSite, step: int, folder: Path, together: Scores, has_repeated: bool, tick: Callable[[], None]
     ):
         self._has_repeated = has_repeated
         self._site, self._step, self._folder, self._together, self._tick = site, step, folder, together, tick

@@ -31,7 +31,7 @@ from degan.metrics.scores import Scores
 from degan.runtime import personal
 from degan.storage.runs.verdict import ALONE, Personal
 from degan.training.script_tensors import Tensors
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.worker.script import environment
 from degan.worker.script.evidence import Digest, digest_of
 from degan.worker.script.ranks import Ranks
@@ -254,4 +254,4 @@ class RoundsWithoutPeers(Rounds):
 
     def _write(self, name: str, value: msgspec.Struct) -> None:
         if self.rank == 0:
-            write_whole(self._folder / name, msgspec.json.encode(value))
+            write_atomically(self._folder / name, msgspec.json.encode(value))

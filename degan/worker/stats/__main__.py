@@ -28,7 +28,7 @@ from degan.storage.runs.identities import Identities
 from degan.storage.runs.provenance import seats_of
 from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Refusal, Share, StatsAnswer
 from degan.utils import console
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.service_terms import absent_workers, min_patients
 from degan.worker.console import Console
 from degan.worker.stats.masked_sum import Answers, MaskedSum
@@ -89,7 +89,7 @@ def answer(
     if summary is None:
         final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
-        write_whole(options.out / COPY, msgspec.json.format(msgspec.json.encode(summary)))
+        write_atomically(options.out / COPY, msgspec.json.format(msgspec.json.encode(summary)))
         final = StatsAnswer(summary=summary)
     if summary is not None and options.share == "sum":
         keyring = _keyring(settings, worker, options, log)
@@ -145,7 +145,7 @@ def _run(argv: Sequence[str]) -> int:
     statistics.check(settings)
     home = options.out / f"w{worker}"
     home.mkdir(parents=True, exist_ok=True)
-    write_whole(options.out / FILE, degan.settings.dump(settings))
+    write_atomically(options.out / FILE, degan.settings.dump(settings))
     log = Console()
     log.belong_to(worker, settings.seats)
     log.log_to(home / "log.txt")

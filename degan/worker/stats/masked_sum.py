@@ -38,7 +38,7 @@ from degan.storage.runs.statistics import (
     Summary,
     SumOffer,
 )
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 
 # In the site's folder: the seats of the sums that it has been in.
 EARLIER = "summed-with.json"
@@ -212,7 +212,7 @@ class MaskedSum:
 
     def _remember(self, cohort: Collection[str]) -> None:
         try:
-            write_whole(self._earlier_file, json.dumps(sorted(cohort)))
+            write_atomically(self._earlier_file, json.dumps(sorted(cohort)))
         except OSError as error:
             raise UsageError(f"cannot write {self._earlier_file}: {error.strerror or error}; free some space") from None
 

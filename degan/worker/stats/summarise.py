@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from degan.data import dataset_summary, declared, overlap
-from degan.data.base import Source, at_once
+from degan.data.base import Source, batch_size_for
 from degan.data.data_set import PARTS
 from degan.data.folder import medical, parts, tree
 from degan.data.sources import DATA_SETS
@@ -176,7 +176,7 @@ def _images(samples: SiteSamples, image_size: int) -> Iterator[np.ndarray]:
         if not len(indices):
             continue
         source = original.resized(image_size)
-        size = at_once(BATCH, source.sample_shape)
+        size = batch_size_for(BATCH, source.sample_shape)
         for start in range(0, len(indices), size):
             batch = source.compact(indices[start : start + size])
             if batch.dtype != torch.uint8:

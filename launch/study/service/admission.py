@@ -26,14 +26,14 @@ from degan.settings.schema.models import AnyOwn
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
 from launch.study.policy import Policy, data_sent, objections
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
-from launch.study.study_code import Code
+from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
 
 # Returns the parts of the attached file with this SHA-256.
@@ -105,7 +105,7 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
 
     worker = submission.seats.index(site.invited.site)
     file = site.folder.settings(submission.number)
-    write_whole(file, submission.settings)
+    write_atomically(file, submission.settings)
     overrides = _overrides(site, policy, submission, submitted, code)
     try:
         given = code.unpack(site.folder.files, "code") if code else None
@@ -153,7 +153,7 @@ def _release(version: str | None) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
 
 
-def _submitted_settings(site: ServiceSite, submission: Submission, code: Code | None) -> Experiment:
+def _submitted_settings(site: ServiceSite, submission: Submission, code: StudyCode | None) -> Experiment:
     """The organiser's settings, once they have passed the allow-list."""
     weights = _weights_override(site, submission)
     try:
@@ -175,7 +175,7 @@ def _submitted_settings(site: ServiceSite, submission: Submission, code: Code | 
 
 
 def _overrides(
-    site: ServiceSite, policy: Policy, submission: Submission, submitted: Experiment, code: Code | None
+    site: ServiceSite, policy: Policy, submission: Submission, submitted: Experiment, code: StudyCode | None
 ) -> list[str]:
     """All that the site sets. Each experiment is to the site what an invitation is to `degan join`."""
     invited = msgspec.structs.replace(
@@ -231,14 +231,14 @@ def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
 
     if not path.exists():
         path.parent.mkdir(exist_ok=True)
-        write_whole(path, download)
+        write_atomically(path, download)
     return path
 
 
-def read_code(path: Path) -> Code:
+def read_code(path: Path) -> StudyCode:
     """Raises DeclinedError: it has anything but Python files of one folder."""
     try:
-        code = msgspec.json.decode(path.read_bytes(), type=Code)
+        code = msgspec.json.decode(path.read_bytes(), type=StudyCode)
     except msgspec.DecodeError:
         raise DeclinedError("its code is malformed") from None
     is_plain = all(Path(name).name == name and name.isprintable() and name not in ("", "..") for name in code.files)
@@ -247,7 +247,9 @@ def read_code(path: Path) -> Code:
     return code
 
 
-def _code_request(policy: Policy, submission: Submission, experiment: Experiment, code: Code | None) -> ApprovalRequest:
+def _code_request(
+    policy: Policy, submission: Submission, experiment: Experiment, code: StudyCode | None
+) -> ApprovalRequest:
     if code is None:
         return ApprovalRequest()
     arguments = {key: json.dumps(value) for key, value in allowed.text_for_code(experiment).items()}
@@ -255,7 +257,7 @@ def _code_request(policy: Policy, submission: Submission, experiment: Experiment
     return ApprovalRequest() if digest in policy.code else ApprovalRequest(digest, submission.code, arguments)
 
 
-def missing_packages(code: Code) -> list[str]:
+def missing_packages(code: StudyCode) -> list[str]:
     """The packages that the code imports unconditionally, and that are not installed."""
     own = {Path(name).stem for name in code.files}
     imported = {name for content in code.files.values() for name in _imports(ast.parse(content))}

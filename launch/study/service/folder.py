@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from degan.errors import UsageError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.paths import run_folder
 from launch.study.invitation import Invitation
 from launch.study.relay_queue import State
@@ -115,7 +115,7 @@ class ServiceFolder:
                 if self.path.exists() and {*self.path.iterdir()} - {self.policy, self._queue}:
                     raise UsageError(f"{other}; choose another --out")
                 self._queue.mkdir(parents=True, exist_ok=True)
-                write_whole(
+                write_atomically(
                     self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, new_id, {}))
                 )
             for path in (self.keys, self.files):
@@ -133,7 +133,7 @@ class ServiceFolder:
 
     def save(self, invited: Invitation, service: str, records: dict[int, ExperimentRecord]) -> None:
         """Raises OSError."""
-        write_whole(
+        write_atomically(
             self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, service, records))
         )
 

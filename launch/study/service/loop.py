@@ -23,7 +23,7 @@ import redis
 
 from degan.storage.runs import events
 from degan.utils import service_terms
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED
 from degan.utils.logs import Log
 from launch import processes
@@ -308,7 +308,7 @@ class Service:
     def _write_absent(self, submission: Submission) -> None:
         content = json.dumps(schedule.absent_workers(submission, self._states, self._online))
         if not self._absent_file.exists() or self._absent_file.read_text() != content:
-            write_whole(self._absent_file, content)
+            write_atomically(self._absent_file, content)
 
     def _reap(self) -> None:
         """If the worker has ended, record how."""

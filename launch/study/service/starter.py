@@ -45,7 +45,7 @@ class WorkerStarter:
                         processes.start(command, file, passed=[theirs.fileno()]),
                         forks.Client(Connection(ours.detach())),
                     )
-        call = forks.Call([json.dumps(job.environment), job.module, *job.arguments], output)
+        call = forks.WorkerCall([json.dumps(job.environment), job.module, *job.arguments], output)
         return self._server[1].ask([[call]])[0]
 
     def tend(self, has_worker: bool) -> None:

@@ -28,7 +28,7 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.cipher import ReplayDetector
 from peers.bus.redis.client import BLOCK_S, REPLY_BYTES, answer_of, as_bus_errors, open_reading_link, read_fields
 from peers.bus.redis.resp import Connection, command
-from peers.types import Buffer, Entry, Posted, Sought
+from peers.types import Buffer, PostedRound, RoundQuery, StreamEntry
 from peers.wire.header import MAX_HEADER_BYTES
 
 # The offset of a round's end marker. Entry numbers are smaller.
@@ -68,7 +68,7 @@ class RoundLimits(NamedTuple):
     entry_bytes: int
     round_bytes: float = math.inf
 
-    def allow(self, entries: list[Entry], round_bytes: int) -> bool:
+    def allow(self, entries: list[StreamEntry], round_bytes: int) -> bool:
         """Whether these entries are within the limits. All but the last one have been checked before."""
         newest = entries[-1]
         entry_bytes = len(newest.header) + len(newest.payload)
@@ -82,7 +82,7 @@ class BoardCursor:
     Args:
         key: the Redis key.
         peer: the worker that writes it.
-        sought: as in `peers.bus.door.Bus.look`.
+        sought: as in `peers.bus.interface.Bus.look`.
         authenticator: decrypts the entries, and counts the rejected ones.
         watch: the reader's replay detector.
 
@@ -94,13 +94,13 @@ class BoardCursor:
 
     __slots__ = ("peer", "sought", "after", "round", "entries", "round_bytes", "_cipher", "_refusals", "_watch")
 
-    def __init__(self, key: str, peer: int, sought: Sought, authenticator: Authenticator, watch: ReplayDetector):
+    def __init__(self, key: str, peer: int, sought: RoundQuery, authenticator: Authenticator, watch: ReplayDetector):
         self.peer = peer
         self.sought = sought
         self._cipher = authenticator.cipher(key)
         self._refusals = authenticator.refusals
         self._watch = watch
-        self.entries: list[Entry] | None = None
+        self.entries: list[StreamEntry] | None = None
         self.round_bytes = 0
         self.begin(sought.low)
 
@@ -110,7 +110,7 @@ class BoardCursor:
         self.round = -1
         self.entries = None
 
-    def seek(self, sought: Sought) -> None:
+    def seek(self, sought: RoundQuery) -> None:
         """Change the requested range. A partly received round within the new range is kept."""
         self.sought = sought
         high = self.round if sought.high is None else sought.high
@@ -119,7 +119,7 @@ class BoardCursor:
 
     def take(
         self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, bounds: RoundLimits
-    ) -> Posted | None:
+    ) -> PostedRound | None:
         """Check and add the next entry, and return the round if this entry completes it.
 
         A round that exceeds the bounds is returned immediately, without entries.
@@ -132,18 +132,18 @@ class BoardCursor:
             self._refusals.note(self.peer, opened, f"an entry of round {round} on its board")
             return self._add(item_id, None, bounds)
         header, payload = opened
-        entry = Entry(self.peer, self.sought.incarnation, number, True, bytes(header), payload)
+        entry = StreamEntry(self.peer, self.sought.incarnation, number, True, bytes(header), payload)
         posted = self._add(item_id, entry, bounds)
         if posted is not None and posted.entries is not None and number < END:
             self._refusals.note(self.peer, "oversized", f"round {round} on its board")
         return posted
 
-    def _add(self, item_id: bytes, entry: Entry | None, bounds: RoundLimits) -> Posted | None:
+    def _add(self, item_id: bytes, entry: StreamEntry | None, bounds: RoundLimits) -> PostedRound | None:
         self.after = item_id
         round, number = place_of(item_id)
         high = self.sought.high
         if high is not None and round > high:
-            return Posted(round, None)
+            return PostedRound(round, None)
         if round != self.round:
             self.round = round
             self.entries = []
@@ -159,7 +159,7 @@ class BoardCursor:
                 return None
             entries = []
         self.entries = None
-        return Posted(round, entries)
+        return PostedRound(round, entries)
 
 
 def before(round: int) -> bytes:
@@ -179,7 +179,7 @@ def place_of(item_id: bytes) -> tuple[int, int]:
     return found if found[0] < MAX_ROUND and found[1] < 2 * END else (found[0], 0)
 
 
-def newest_round(sought: Sought, last_id: Callable[[bytes, bytes], bytes | None]) -> int | None:
+def newest_round(sought: RoundQuery, last_id: Callable[[bytes, bytes], bytes | None]) -> int | None:
     """Return the latest round in the requested range that has an end marker, or None.
 
     Args:
@@ -206,7 +206,7 @@ class BoardReader:
     Args:
         client: a connected client.
         name: the server's name, for error messages.
-        busy, authenticator: as in `peers.bus.redis.client.Reader`.
+        busy, authenticator: as in `peers.bus.redis.client.OutboxReader`.
 
     Attributes:
         received_bytes: payload and header bytes so far.
@@ -224,16 +224,16 @@ class BoardReader:
         self._boards: dict[bytes, BoardCursor] = {}
         # Whether a reply is pending, and the request if it came from `expect`.
         self._is_asked = False
-        self._expected: Mapping[str, tuple[int, Sought]] | None = None
+        self._expected: Mapping[str, tuple[int, RoundQuery]] | None = None
 
     def look(
         self,
-        boards: Mapping[str, tuple[int, Sought]],
+        boards: Mapping[str, tuple[int, RoundQuery]],
         timeout_s: float,
         bounds: RoundLimits,
         reads_on: bool = True,
-    ) -> dict[int, Posted]:
-        """See `peers.bus.door.Bus.look`.
+    ) -> dict[int, PostedRound]:
+        """See `peers.bus.interface.Bus.look`.
 
         Args:
             boards: the peer and requested range, by the board's key.
@@ -253,8 +253,8 @@ class BoardReader:
                 # The prefetch request may have timed out before the round was posted.
                 is_expected = False
 
-    def expect(self, boards: Mapping[str, tuple[int, Sought]], bounds: RoundLimits) -> None:
-        """See `peers.bus.door.Bus.expect`. The arguments are those of `look`."""
+    def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits) -> None:
+        """See `peers.bus.interface.Bus.expect`. The arguments are those of `look`."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
             return
@@ -268,7 +268,7 @@ class BoardReader:
         with self._lock, as_bus_errors(self._client, self.name, self.close):
             yield
 
-    def _prepare(self, boards: Mapping[str, tuple[int, Sought]], bounds: RoundLimits, is_new: bool) -> Connection:
+    def _prepare(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits, is_new: bool) -> Connection:
         """Select these boards for reading, and return the connection.
 
         Args:
@@ -284,7 +284,7 @@ class BoardReader:
             self._choose(self._link)
         return self._link
 
-    def _board(self, key: str, peer: int, sought: Sought) -> BoardCursor:
+    def _board(self, key: str, peer: int, sought: RoundQuery) -> BoardCursor:
         board = self._boards.get(key.encode())
         if board is None:
             return BoardCursor(key, peer, sought, self._authenticator, self._watch)
@@ -316,9 +316,9 @@ class BoardReader:
         link.send_small(command(b"XREAD", b"COUNT", b"%d" % count, *block, b"STREAMS", *self._boards, *cursors))
         self._is_asked = True
 
-    def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, Posted], bool]:
+    def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, PostedRound], bool]:
         """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
-        found: dict[int, Posted] = {}
+        found: dict[int, PostedRound] = {}
         answer = answer_of(link)
         self._is_asked = False
         for key, items in answer or ():
@@ -343,5 +343,5 @@ class BoardReader:
             link.close()
 
 
-def _is_range(sought: Sought) -> bool:
+def _is_range(sought: RoundQuery) -> bool:
     return sought.high is None or sought.high > sought.low

@@ -27,7 +27,7 @@ from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLimits
 from peers.bus.redis.cipher import ReplayDetector
-from peers.bus.redis.client import REPLY_BYTES, Reader, as_bus_errors, connect_all, disconnect, make_client
+from peers.bus.redis.client import REPLY_BYTES, OutboxReader, as_bus_errors, connect_all, disconnect, make_client
 from peers.bus.redis.fetch import fetch
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.misplaced import MisplacedWorkers, client_name
@@ -38,11 +38,11 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import Entry, Lease, Posted, Sought
+from peers.types import Lease, PostedRound, RoundQuery, StreamEntry
 
 
 class RedisBus:
-    """One worker's connections to all Redis nodes; implements `peers.bus.door.Bus`.
+    """One worker's connections to all Redis nodes; implements `peers.bus.interface.Bus`.
 
     Args:
         run: name of the run, part of every key.
@@ -52,7 +52,7 @@ class RedisBus:
         peers: the workers that this one follows.
         connect_timeout_s: how long to retry an unreachable Redis at startup.
         patience_s: how long to retry this worker's own node when it becomes unreachable during the run.
-        full_patience_s, may_take_over: how long to retry that node while it is full; see `peers.bus.door.Bus`.
+        full_patience_s, may_take_over: how long to retry that node while it is full; see `peers.bus.interface.Bus`.
         log: receives each log line, such as those about retries.
         access: the credentials for every Redis, and the trusted CA.
         run_key: a 32-byte secret shared by the run's workers, which encrypts entries, states and leases. None disables
@@ -145,7 +145,7 @@ class RedisBus:
 
         self._read_busy = BusyTimer()
         self._readers = [
-            Reader(client, str(RedisUrl.of(url)), self._read_busy, self._authenticator)
+            OutboxReader(client, str(RedisUrl.of(url)), self._read_busy, self._authenticator)
             for client, url in zip(clients, by_url, strict=True)
         ]
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
@@ -250,20 +250,20 @@ class RedisBus:
             value: Any = client.get(self._keys.incarnation(peer)) or b""
         return str(value.decode(errors="replace").partition(" ")[0])
 
-    def receive(self, server: int, timeout_s: float) -> list[Entry]:
+    def receive(self, server: int, timeout_s: float) -> list[StreamEntry]:
         return self._readers[server].receive(timeout_s, self._bounds.entry_bytes)
 
-    def read_again(self, entry: Entry) -> None:
+    def read_again(self, entry: StreamEntry) -> None:
         self._reader_of[entry.sender].read_again(entry)
 
-    def look(self, sought: Mapping[int, Sought], timeout_s: float, reads_on: bool = True) -> dict[int, Posted]:
+    def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
         reader = self._boards_of[next(iter(sought))]
         return reader.look(self._by_key(sought), timeout_s, self._bounds, reads_on)
 
-    def expect(self, sought: Mapping[int, Sought]) -> None:
+    def expect(self, sought: Mapping[int, RoundQuery]) -> None:
         self._boards_of[next(iter(sought))].expect(self._by_key(sought), self._bounds)
 
-    def fetch(self, peer: int, sought: Sought, most_bytes: int) -> Posted | None:
+    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
         board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
         with as_bus_errors(client, name):
@@ -272,7 +272,7 @@ class RedisBus:
             self._fetched_bytes += board.round_bytes
         return posted
 
-    def _by_key(self, sought: Mapping[int, Sought]) -> dict[str, tuple[int, Sought]]:
+    def _by_key(self, sought: Mapping[int, RoundQuery]) -> dict[str, tuple[int, RoundQuery]]:
         return {self._keys.board(peer, one.incarnation, one.board): (peer, one) for peer, one in sought.items()}
 
     def rest(self, server: int) -> None:

@@ -20,12 +20,12 @@ from redis.retry import Retry
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.cipher import Cipher, ReplayDetector
-from peers.bus.redis.complaints import PARSE_ERRORS, Cause, bus_error, cause_of
+from peers.bus.redis.diagnosis import PARSE_ERRORS, Cause, bus_error, cause_of
 from peers.bus.redis.resp import Connection, ReplyError, bulks
 from peers.bus.redis.tls import Access, TlsLink
 from peers.bus.redis.url import RedisUrl, no_url
 from peers.errors import BusError, NotReportedError, SetupError, UnreachableError
-from peers.types import Buffer, Entry
+from peers.types import Buffer, StreamEntry
 from peers.vectors.pool import POOL
 
 BLOCK_S = 1.0
@@ -294,7 +294,7 @@ class _FollowedStream:
         return "its stream for this worker" if self.is_direct else "its outbox"
 
 
-class Reader:
+class OutboxReader:
     """Follows the streams on one server. Thread-safe; one thread at a time reads, over a dedicated connection.
 
     Reads are pipelined: the next XREAD is sent before the previous entries are returned.
@@ -351,8 +351,8 @@ class Reader:
             last = self.client.xrevrange(key, count=1)
         return number_of(last[0][0]) if last else 0
 
-    def receive(self, timeout_s: float, entry_bytes: int) -> list[Entry]:
-        """New entries since the last call; see `peers.bus.door.Bus.receive`.
+    def receive(self, timeout_s: float, entry_bytes: int) -> list[StreamEntry]:
+        """New entries since the last call; see `peers.bus.interface.Bus.receive`.
 
         Args:
             entry_bytes: the largest payload to expect.
@@ -393,8 +393,8 @@ class Reader:
                 self._hang_up()
             return entries
 
-    def read_again(self, entry: Entry) -> None:
-        """Move a stream's cursor before an entry; see `peers.bus.door.Bus.read_again`."""
+    def read_again(self, entry: StreamEntry) -> None:
+        """Move a stream's cursor before an entry; see `peers.bus.interface.Bus.read_again`."""
         with self._reading:
             # The pending reply belongs to a later cursor.
             self._hang_up()
@@ -421,7 +421,7 @@ class Reader:
 
     def _take(
         self, stream: _FollowedStream, key: bytes, items: list[Any]
-    ) -> tuple[_FollowedStream, list[Entry], int, Buffer]:
+    ) -> tuple[_FollowedStream, list[StreamEntry], int, Buffer]:
         """Return the stream, its accepted entries, the last accepted number, and the last ID received.
 
         Raises:
@@ -453,7 +453,9 @@ class Reader:
                     continue
                 header, payload = opened
             # Copy the small header. The payload stays in the receive buffer.
-            entries.append(Entry(peer, incarnation, sequence, sequence == after + 1, bytes(header), payload, is_direct))
+            entries.append(
+                StreamEntry(peer, incarnation, sequence, sequence == after + 1, bytes(header), payload, is_direct)
+            )
             after = sequence
         return stream, entries, after, item_id
 

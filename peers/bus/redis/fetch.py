@@ -11,11 +11,11 @@ from typing import Any
 import redis
 
 from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, RoundLimits, newest_round, place_of
-from peers.types import Posted
+from peers.types import PostedRound
 
 
-def fetch(client: redis.Redis, key: str, board: BoardCursor, most_bytes: int, piece: int) -> Posted | None:
-    """Return the latest complete round in the requested range, or None. See `peers.bus.door.Bus.fetch`.
+def fetch(client: redis.Redis, key: str, board: BoardCursor, most_bytes: int, piece: int) -> PostedRound | None:
+    """Return the latest complete round in the requested range, or None. See `peers.bus.interface.Bus.fetch`.
 
     Args:
         key: the board's Redis key.

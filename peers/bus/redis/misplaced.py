@@ -25,9 +25,9 @@ import msgspec
 import redis
 
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.keys import Keys
-from peers.bus.redis.url import Place, RedisUrl
+from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.types import Lease
 from peers.wording import term
 
@@ -58,7 +58,7 @@ class MisplacedWorkers:
         keys: Keys,
         worker: int,
         incarnation: str,
-        places: Mapping[int, Place],
+        places: Mapping[int, DatabaseAddress],
         run_key: bytes | None,
     ):
         self._keys = keys
@@ -87,7 +87,7 @@ class MisplacedWorkers:
                         found.setdefault((run, worker), line)
         return list(found.values())[:MOST_LINES]
 
-    def _leases(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
+    def _leases(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         name = str(node)
         numbers = range(len(self._places) + MORE_WORKERS)
         values = client.mget([self._keys.lease(number) for number in numbers])
@@ -105,7 +105,7 @@ class MisplacedWorkers:
                 other = f"{term('urls')} lists a different node for that worker on that host than on this one"
                 yield self._keys.run, number, f"worker {number} ({_who(lease)}) is alive on {name}: {other}"
 
-    def _runs(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
+    def _runs(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         cursor = 0
         deadline = time.monotonic() + SCAN_S
         while time.monotonic() < deadline:
@@ -122,7 +122,7 @@ class MisplacedWorkers:
             if not cursor:
                 return
 
-    def _databases(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
+    def _databases(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         pool = client.connection_pool
         for word in client.info("keyspace"):
             number = int(word.removeprefix("db"))
@@ -135,7 +135,7 @@ class MisplacedWorkers:
                 finally:
                     other.connection_pool.disconnect()
 
-    def _clients(self, client: redis.Redis, node: Place, missing: Collection[int]) -> Any:
+    def _clients(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         name = str(node)
         mine = node.database
         for one in client.client_list():

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.types import Lease
 
 # Longer than the longest interval between two polls of the leases.

@@ -23,7 +23,7 @@ LAST_INCARNATION_S = 60
 
 
 class OwnLease:
-    """Claims, renews and releases the lease; see `peers.bus.door.Bus`.
+    """Claims, renews and releases the lease; see `peers.bus.interface.Bus`.
 
     Args:
         node: this worker's own node.

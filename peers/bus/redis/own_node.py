@@ -13,7 +13,7 @@ import redis
 
 from peers.bus.outage import Outage
 from peers.bus.redis.client import disconnect, drop_idle_connections
-from peers.bus.redis.complaints import bus_error, explained, is_retryable, known_cause, quote
+from peers.bus.redis.diagnosis import bus_error, explained, is_retryable, known_cause, quote
 from peers.errors import BusError, UnreachableError
 
 # The error codes for out of memory and out of disk space.

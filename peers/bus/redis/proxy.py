@@ -27,7 +27,7 @@ _FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
-    """The proxy did not open a tunnel. The attributes are those of `peers.bus.redis.complaints.Cause`."""
+    """The proxy did not open a tunnel. The attributes are those of `peers.bus.redis.diagnosis.Cause`."""
 
     def __init__(self, seen: str, fix: str, may_pass: bool = True):
         super().__init__(seen)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from peers.bus.busy import BusyTimer
-from peers.bus.redis.complaints import printable
+from peers.bus.redis.diagnosis import printable
 from peers.types import Buffer
 
 MAX_BULK_BYTES = 64 * 1024 * 1024

@@ -20,7 +20,7 @@ from peers.errors import UnreachableError
 PORT = 6379
 
 
-class Place(NamedTuple):
+class DatabaseAddress(NamedTuple):
     """One database on one server. Different spellings of a node's URL give equal values.
 
     Attributes:
@@ -52,7 +52,7 @@ class RedisUrl:
         bare: the URL without the TLS options, for redis-py.
     """
 
-    place: Place
+    place: DatabaseAddress
     is_tls: bool
     has_login: bool
     far: str = field(repr=False)
@@ -81,9 +81,9 @@ class RedisUrl:
         options = dict(parse_qsl(parts.query))
         has_login = "@" in parts.netloc
         if parts.scheme == "unix":
-            place = Place(unquote(parts.path), 0, _number(options.get("db", "")))
+            place = DatabaseAddress(unquote(parts.path), 0, _number(options.get("db", "")))
             return RedisUrl(place, is_tls=False, has_login=has_login, far=url, near=url, tls_options={}, bare=url)
-        place = Place(parts.hostname or "localhost", port, _number(parts.path.strip("/")))
+        place = DatabaseAddress(parts.hostname or "localhost", port, _number(parts.path.strip("/")))
         is_tls = parts.scheme == "rediss"
         tls_options = {name: options.pop(name) for name in list(options) if is_tls and name.startswith("ssl")}
         far = near = url

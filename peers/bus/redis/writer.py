@@ -33,7 +33,7 @@ Stamped = tuple[bytes, int, bytes, Buffer, int]
 
 
 class Writer:
-    """Writes under this worker's keys; see `peers.bus.door.Bus`. Thread-safe.
+    """Writes under this worker's keys; see `peers.bus.interface.Bus`. Thread-safe.
 
     Args:
         node: this worker's own node.

@@ -13,7 +13,7 @@ import torch
 
 from config import UsageError
 from degan.errors import CacheError
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked, save_tensors, sha256_of_file
 
 
@@ -31,9 +31,9 @@ def test_a_file_is_as_before_until_all_of_it_is_written(tmp_path):
         raise OSError("full")
 
     with pytest.raises(OSError, match="full"):
-        write_whole(path, fail)
+        write_atomically(path, fail)
     assert path.read_text() == "old" and list(tmp_path.iterdir()) == [path]
-    write_whole(path, write)
+    write_atomically(path, write)
     assert path.read_text() == "new" and list(tmp_path.iterdir()) == [path]
 
 
@@ -74,9 +74,9 @@ def test_without_a_home_folder_the_cache_needs_the_variable(tmp_path, monkeypatc
 def test_files_are_readable_as_the_umask_has_it(tmp_path, umask):
     before = os.umask(umask)
     try:
-        write_whole(tmp_path / "whole", lambda path: path.write_text("x"))
+        write_atomically(tmp_path / "whole", lambda path: path.write_text("x"))
         save_tensors(tmp_path / "tensors", {"a": torch.arange(3)}, {"b": "c"})
-        write_whole(tmp_path / "both", lambda path: save_tensors(path, {}))
+        write_atomically(tmp_path / "both", lambda path: save_tensors(path, {}))
     finally:
         os.umask(before)
     assert {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()} == dict.fromkeys(

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset, random_split
 
 from config import UsageError
 from degan import user_code
-from degan.data.custom.given import datasets_of
+from degan.data.custom.forms import datasets_of
 from degan.data.custom.source import of_datasets
 from tests.support.pictures import everything, own_record, own_source
 

@@ -10,7 +10,7 @@ import torch
 
 import config
 from config import UsageError
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics import held_out, utility
@@ -68,8 +68,8 @@ def test_it_scores_a_checkpoint_before_any_distance():
     assert score(metrics) == 0.25
 
 
-def found(train, test) -> Found:
-    return Found(data="folder", classes=("a", "b")[: len(train)], train=train, test=test)
+def found(train, test) -> DatasetSummary:
+    return DatasetSummary(data="folder", classes=("a", "b")[: len(train)], train=train, test=test)
 
 
 @pytest.mark.parametrize(

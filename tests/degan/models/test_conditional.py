@@ -84,5 +84,5 @@ def test_a_sample_has_the_same_class_however_many_go_through_at_once(monkeypatch
     pair = GanPair(settings_of(), (1, 8, 8), 0, torch.device("cpu"), classes=5)
     latents = torch.randn(12, pair.latent)
     together = pair.sample(latents)
-    monkeypatch.setattr("degan.training.gan_pair.at_once", lambda most, shape: 4)
+    monkeypatch.setattr("degan.training.gan_pair.batch_size_for", lambda most, shape: 4)
     torch.testing.assert_close(pair.sample(latents), together)

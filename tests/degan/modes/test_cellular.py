@@ -13,7 +13,7 @@ from config import UsageError
 from degan.modes.cellular import Cellular
 from degan.research.cellular.coevolution.population import ROLES
 from degan.research.cellular.opponents import Rivals
-from degan.research.cellular.population_trainer import Bench
+from degan.research.cellular.population_trainer import PopulationGan
 from degan.research.cellular.runner import grid_of
 from degan.runtime.on_graph.offers import OFFER
 from degan.runtime.rehearsal import rehearse
@@ -112,7 +112,7 @@ def test_an_estimated_gradient_is_that_of_backpropagation():
     settings = experiment(1, small, **PLAIN, training={"kind": "es", "sigma": 1e-3, "pairs": 500})
     pair, applied = new_pair(settings, 0), []
     pair.apply = lambda section, gradient: applied.append(gradient)
-    bench = Bench(settings, Training(settings, pair, print), 0)
+    bench = PopulationGan(settings, Training(settings, pair, print), 0)
     real, random = Stream(0)(), np.random.default_rng(0)
     for role in ROLES:
         loss = bench.advance(real, {role: None}, "non_saturating", random)[role]

@@ -13,7 +13,7 @@ from config import UsageError
 from degan.runtime import connect as wire
 from degan.runtime import dispatch
 from degan.runtime.context import Context
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.training.gan_pair import GanPair
 from peers.bus.redis.tls import Access
 from peers.chaos.faulty_bus import FaultyBus
@@ -83,7 +83,7 @@ def test_every_incarnation_has_a_name_of_its_own(opened):
 def test_a_node_is_that_of_all_its_workers_whatever_their_logins():
     peers = ["redis://a:pa@h", "redis://b:pb@h:6379", "redis://h:6379/0?socket=/x", "redis://h/1", "redis://other"]
     settings = settings_of(peers=peers, data={"name": "digits"})
-    needs = Needs(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=400)
+    needs = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=400)
     for url in peers[:3]:
         visit = wire.visit_of(settings, url, needs, True, Access(), None)
         assert (visit.workers, visit.needed_bytes, visit.step_bytes) == ((0, 1, 2), 3 * 1200, 90)
@@ -162,5 +162,5 @@ def test_a_name_stands_for_its_runner(opened):
 def test_the_connections_of_all_workers_to_a_node_count(peers, followed, expected):
     """So each worker comes to the same result, whichever is started first."""
     settings = settings_of(peers=[f"redis://{host}" for host in peers])
-    visit = wire.visit_of(settings, "redis://a", Needs(), True, Access(), None, followed)
+    visit = wire.visit_of(settings, "redis://a", Requirements(), True, Access(), None, followed)
     assert visit.connections == expected

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 from degan.runtime.on_rounds.recovery import join
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Rounds
-from peers.session.meet import Start
+from peers.rounds.rounds import LeaderRounds
+from peers.session.rendezvous import Start
 from peers.types import Lease
 from tests.support.fleets import memory_buses
 from tests.support.gathers import gather
@@ -43,7 +43,9 @@ def pair():
         bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         layout = RoundLayout(bytes(8), {"result": (SIZE, CODECS["raw"])})
         options = Options(lease_s=30.0, stall_timeout_s=20.0, finish_timeout_s=20.0)
-        opened.append(Rounds(bus, layout, Leadership([0]), Deadline(0.1, 60.0), options, lambda line: None))
+        opened.append(
+            LeaderRounds(bus, layout, Leadership([0]), AdaptiveDeadline(0.1, 60.0), options, lambda line: None)
+        )
     opened[0].start(Start("together", 0, {1: buses[1].incarnation}), 0)
     yield opened
     for thing in (*(rounds.session for rounds in opened), *buses):

@@ -40,7 +40,7 @@ LONG_S = 60.0
 def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     """Each setting has a value of its own."""
     seen = {}
-    for module, name in ((rounds, "Rounds"), (rounds, "Deadline"), (meeting, "Rendezvous")):
+    for module, name in ((rounds, "LeaderRounds"), (rounds, "AdaptiveDeadline"), (meeting, "Rendezvous")):
         own = getattr(module, name)
 
         def build(*words, name=name, own=own, **named):

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import config
-from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.selection import CohortPolicy
 from degan.runtime.on_rounds.swaps import derangement
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import memory_buses, redis_buses
@@ -218,7 +218,7 @@ def test_a_discriminator_that_is_not_finite_is_not_taken(buses):
 def test_without_a_value_swaps_come_once_an_epoch():
     for workers, samples, expected in ((3, 5 * BATCH, [5, 10]), (1, 5 * BATCH, []), (2, BATCH, list(range(1, 13)))):
         settings = experiment(workers, swap_every=None)
-        choices = Choices(settings, {worker: {"samples": samples} for worker in range(workers)})
+        choices = CohortPolicy(settings, {worker: {"samples": samples} for worker in range(workers)})
         found = [step for step in range(1, 13) if choices.swaps_after(step, workers)]
         assert found == expected
 

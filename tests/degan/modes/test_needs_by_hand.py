@@ -7,9 +7,9 @@ import torch
 
 import config
 from degan.runtime import dispatch
-from degan.runtime.needs import Needs, entry_bytes, float_bytes, leader_outbox_bytes, leaders_of
+from degan.runtime.requirements import Requirements, entry_bytes, float_bytes, leader_outbox_bytes, leaders_of
 from degan.training.gan_pair import GanPair
-from peers.codecs.register import build
+from peers.codecs.registry import build
 from peers.rounds.layout import RoundLayout
 from tests.support.leaves import plain
 
@@ -23,7 +23,7 @@ STATE = 4 * (3 * ALL + G)
 VECTORS, FIELDS = 3, 64
 
 
-def needs_of(mode: dict, workers: int = 3, **more: dict) -> Needs:
+def needs_of(mode: dict, workers: int = 3, **more: dict) -> Requirements:
     settings = config.build(plain("seed", model=TINY, peers=workers, mode=mode, **more))
     pair = GanPair(settings, (1, 4, 4), 0, torch.device("cpu"))
     assert (pair.generator.size, pair.size) == (G, ALL)
@@ -31,7 +31,7 @@ def needs_of(mode: dict, workers: int = 3, **more: dict) -> Needs:
 
 
 def test_the_sum_of_what_a_redis_needs():
-    needs = Needs(outbox_bytes=3 * 2**20, state_bytes=2**19, step_bytes=7, vector_bytes=9)
+    needs = Requirements(outbox_bytes=3 * 2**20, state_bytes=2**19, step_bytes=7, vector_bytes=9)
     assert needs.redis_bytes == 3 * 2**20 + 2**19
     assert str(needs) == "at most 3.0 MiB of streams and 0.5 MiB of states on this node's Redis"
 
@@ -74,7 +74,7 @@ def test_the_leaders_that_the_settings_allow(mode, leaders, workers, expected):
 
 
 def test_a_lone_worker_needs_its_vector():
-    assert needs_of({"name": "local"}) == Needs(vector_bytes=4 * ALL)
+    assert needs_of({"name": "local"}) == Requirements(vector_bytes=4 * ALL)
 
 
 def test_the_exchange_of_parameters():

@@ -16,8 +16,8 @@ from degan.runtime.rehearsal import rehearse
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Rounds
-from peers.types import Entry, Slice
+from peers.rounds.rounds import LeaderRounds
+from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 from tests.support.fleets import memory_buses
@@ -37,7 +37,7 @@ class Receiver:
         kinds, states = kinds_of(settings, self.pair, found), states_of(settings, self.pair, found)
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
-        self.rounds = Rounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)
+        self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)
         self.link = Link(settings, 1, found, self.layout, self.rounds, None, log)
         self.swaps, self.messages = Swaps(self.link, self.pair, "discriminator"), self.rounds.messages
         self.feed_one = Feed(self.layout, self.messages)
@@ -53,7 +53,9 @@ class Receiver:
     def feed(self, pairs, sender, incarnation="a", is_direct=False):
         for header, payload in pairs:
             self.number += 1
-            self.feed_one(Entry(sender, incarnation, self.number, False, bytes(header), bytes(payload), is_direct))
+            self.feed_one(
+                StreamEntry(sender, incarnation, self.number, False, bytes(header), bytes(payload), is_direct)
+            )
 
     def tell(self, kind, round, sender, incarnation="a", **content):
         self.feed(encode_fields(self.layout, kind, round, content), sender, incarnation)

@@ -10,23 +10,23 @@ import pytest
 
 from degan.cli import compare, report
 from degan.reports.text import short
-from degan.storage.runs.attacks import Finding, write_findings
+from degan.storage.runs.attacks import AttackFinding, write_findings
 from tests.support.run_folders import Page, make_run
 
 
-def findings(auc: float, linked: float = 0.5) -> dict[str, list[Finding]]:
+def findings(auc: float, linked: float = 0.5) -> dict[str, list[AttackFinding]]:
     """Of two attacks; the ROC of the first one is the power law whose AUC this is."""
     power = 1 / auc - 1
     points = tuple((10**-k, 10 ** (-k * power)) for k in (3, 2, 1, 0))
     threshold = [
-        Finding("threshold", "", "auc", auc, 0.5, auc - 0.05, auc + 0.05, 1000),
-        Finding("threshold", "", "roc", None, step=1000, points=points),
-        Finding("threshold", "", "auc", 0.125, 0.5, 0.1, 0.2, 1000, sender=1),
-        Finding("threshold", "", "auc", 0.625, 0.5, step=1000, label="7"),
-        Finding("threshold", "control", "auc", 0.99, 0.5, 0.9, 1.0, 1000),
-        Finding("threshold", "control", "roc", None, step=1000, points=points),
+        AttackFinding("threshold", "", "auc", auc, 0.5, auc - 0.05, auc + 0.05, 1000),
+        AttackFinding("threshold", "", "roc", None, step=1000, points=points),
+        AttackFinding("threshold", "", "auc", 0.125, 0.5, 0.1, 0.2, 1000, sender=1),
+        AttackFinding("threshold", "", "auc", 0.625, 0.5, step=1000, label="7"),
+        AttackFinding("threshold", "control", "auc", 0.99, 0.5, 0.9, 1.0, 1000),
+        AttackFinding("threshold", "control", "roc", None, step=1000, points=points),
     ]
-    return {"threshold": threshold, "linkability": [Finding("linkability", "", "top_1", linked, 0.25, step=1000)]}
+    return {"threshold": threshold, "linkability": [AttackFinding("linkability", "", "top_1", linked, 0.25, step=1000)]}
 
 
 def attacked_run(folder, auc, *overrides):

@@ -13,7 +13,7 @@ from degan.reports.compare_tables import as_json, as_markdown, runs_table
 from degan.storage.runs import facts
 from degan.storage.runs.facts import of_the_leader
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import Worker
+from degan.storage.runs.records import WorkerRecord
 from tests.degan.reports.reading import text_of
 from tests.degan.reports.test_report_figures import FID, METRICS, STEPS, figures_of, line_of, metric, paths, write_run
 from tests.support.run_folders import Page, make_leader_based_run, round_line, write_lines
@@ -144,8 +144,8 @@ def test_the_split_of_the_data(tmp_path, other, words, told):
 
 
 def test_a_worker_that_came_in_the_middle_counts_from_a_lines_distance_before():
-    def worker(*steps: int) -> Worker:
-        return Worker(0, [{"step": step, "time_s": step / 10, "images": step - 50} for step in steps])
+    def worker(*steps: int) -> WorkerRecord:
+        return WorkerRecord(0, [{"step": step, "time_s": step / 10, "images": step - 50} for step in steps])
 
     # The last line of all may stand closer than the others: the distance is 10.
     late = worker(60, 70, 75)
@@ -198,7 +198,7 @@ def test_runs_of_which_none_is_whole_all_count(tmp_path):
     lines = {w: [line_of(w, step) for step in (10, 20)] for w in (0, 1)}
     runs = [write_run(tmp_path / f"s{seed}", f"seed={seed}", lines=lines) for seed in (1, 2)]
     (group,) = groups(read(runs))
-    assert len(group.counted) == 2 and not facts.is_whole(group.entries[0].run)
+    assert len(group.counted) == 2 and not facts.has_reached_end(group.entries[0].run)
 
 
 # --- the page ----------------------------------------------------------------------------------------

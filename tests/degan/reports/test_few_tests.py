@@ -8,7 +8,7 @@ from degan.cli.compare import main as compare
 from degan.reports.run_page import parts_of
 from degan.storage.runs.folder import read_run
 from launch.status import table
-from launch.status.progress import Row
+from launch.status.progress import WorkerRow
 from tests.support.run_folders import Page, make_run
 
 REMARK = "means little with only 20 test samples"
@@ -44,6 +44,6 @@ def test_a_comparison_names_the_run(tmp_path, capsys):
 def test_the_launchers_table_has_it_below(tmp_path):
     for folder, has_remark in zip(runs(tmp_path), (False, True), strict=True):
         run = read_run(folder)
-        row = Row(run.workers[0], 1000, run, "training")
+        row = WorkerRow(run.workers[0], 1000, run, "training")
         assert (f"classifier distance {REMARK}" in table.aligned([row]).splitlines()) == has_remark
         assert table.line(row).endswith(f"classifier distance {REMARK}") == has_remark

@@ -130,11 +130,11 @@ def test_steps_that_the_run_has_no_picture_of_are_shown_by_the_first_worker_here
     for step in (0, 500):
         save_png(fragment / "w1" / f"fakes-{step:06d}.png", np.full((4, 4, 3), step % 255, dtype=np.uint8))
     run = read_run(fragment)
-    assert [(picture.step, picture.remark) for picture in run.pictures] == [(0, "worker 1"), (500, "worker 1")]
+    assert [(picture.step, picture.remark) for picture in run.sample_grids] == [(0, "worker 1"), (500, "worker 1")]
     assert "Step 500 · worker 1" in text_of(fragment)
     save_png(fragment / "fakes-001000.png", np.zeros((4, 4, 3), dtype=np.uint8))
     save_png(fragment / "fakes-000500.png", np.zeros((4, 4, 3), dtype=np.uint8))
-    found = [(picture.step, picture.remark) for picture in read_run(fragment).pictures]
+    found = [(picture.step, picture.remark) for picture in read_run(fragment).sample_grids]
     assert found == [(0, "worker 1"), (500, ""), (1000, "")]
 
 

@@ -16,7 +16,7 @@ from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main
 from launch.dashboard import run_cache
 from launch.status import table
-from launch.status.progress import Progress, Row
+from launch.status.progress import RunProgress, WorkerRow
 from tests.support.run_folders import Page, make_run, stats_line, write_lines
 
 VALUES = {
@@ -92,8 +92,8 @@ def test_runs_are_compared_by_the_best_metric_that_they_share(folder, tmp_path):
 def test_the_tables(folder, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     run = read_run(folder)
-    rows = [Row(worker, 1000, run, "training", settings=run.experiment) for worker in run.workers.values()]
-    board = SimpleNamespace(rows=rows, progress=lambda: Progress(500, 1000, 1.0, 1.0), update=lambda: None)
+    rows = [WorkerRow(worker, 1000, run, "training", settings=run.experiment) for worker in run.workers.values()]
+    board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 1000, 1.0, 1.0), update=lambda: None)
     console = Console(width=80, force_terminal=False)
     with console.capture() as capture:
         console.print(table.LiveDisplay(board)._table())

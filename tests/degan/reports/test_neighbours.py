@@ -11,7 +11,7 @@ from degan.cli import report
 from degan.reports.figures import CURVES_UP_TO, band
 from degan.reports.sections import neighbours
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import Sample
+from degan.storage.runs.records import SeriesPoint
 from peers.vectors import graph
 from tests.degan.reports.reading import fields_of
 from tests.support.run_folders import Page, make_run
@@ -82,9 +82,11 @@ def test_a_damaged_record_shows_what_is_left(run):
 
 
 def test_many_workers_are_a_band():
-    series = [(worker, [Sample(1, 1.0, float(worker)), Sample(2, 2.0, None)]) for worker in range(CURVES_UP_TO + 1)]
+    series = [
+        (worker, [SeriesPoint(1, 1.0, float(worker)), SeriesPoint(2, 2.0, None)]) for worker in range(CURVES_UP_TO + 1)
+    ]
     # Few workers have reached the last step.
-    series[0][1].append(Sample(3, 3.0, 9.0))
+    series[0][1].append(SeriesPoint(3, 3.0, 9.0))
     medians, spread = band(dict(series))
-    assert medians == [Sample(1, 1.0, CURVES_UP_TO / 2), Sample(2, 2.0, None)]
+    assert medians == [SeriesPoint(1, 1.0, CURVES_UP_TO / 2), SeriesPoint(2, 2.0, None)]
     assert spread == [(1, 1.0, 0.0, float(CURVES_UP_TO))]

@@ -20,7 +20,7 @@ from degan.reports.text import octets, seconds, short
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import Worker
+from degan.storage.runs.records import WorkerRecord
 from tests.support.run_folders import Page, metric_lines, stats_line, write_lines
 
 STEPS = range(10, 1001, 10)
@@ -279,7 +279,7 @@ def test_many_pictures_are_thinned_evenly_and_broken_ones_left_out(run):
     whole = (run / "fakes-009900.png").read_bytes()
     (run / "reals.png").write_bytes(whole[:-20])
     found = read_run(run)
-    steps = [int(stem[-6:]) for stem, _ in found.pictures]
+    steps = [int(stem[-6:]) for stem, _ in found.sample_grids]
     assert len(steps) == 24 and steps == sorted(set(steps)) and steps[0] == 0 and steps[-1] == 9900
     assert "76 images in between not shown" in page_of(run).text
 
@@ -318,9 +318,9 @@ def test_the_command_prints_the_path_and_needs_no_torch(run):
 
 
 def test_time_between_lines_is_interpolated():
-    worker = Worker(0, lines=[{"step": 100, "time_s": 10.0}, {"step": 200, "time_s": 30.0}])
+    worker = WorkerRecord(0, lines=[{"step": 100, "time_s": 10.0}, {"step": 200, "time_s": 30.0}])
     assert [worker.seconds_at(step) for step in (0, 50, 100, 150, 200, 220)] == [0.0, 5.0, 10.0, 20.0, 30.0, 33.0]
-    assert Worker(0).seconds_at(5) is None
+    assert WorkerRecord(0).seconds_at(5) is None
 
 
 NUMBERS = st.floats(-1e30, 1e30) | st.none()

@@ -17,7 +17,7 @@ from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
 from degan.storage.runs.facts import behind
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import Sample, Worker, number
+from degan.storage.runs.records import SeriesPoint, WorkerRecord, number
 from tests.degan.reports.reading import fields_of, html_of, text_of
 from tests.support.run_folders import Page, write_lines
 
@@ -127,7 +127,10 @@ def test_a_chart_of_zeros_is_left_out(tmp_path):
 
 def test_replicas_that_coincide_are_a_band():
     def at(distance: float):
-        samples = {w: [Sample(0, 0.0, 9.0), Sample(1, 1.0, 5.0 + w * distance), Sample(2, 2.0, 1.0)] for w in range(3)}
+        samples = {
+            w: [SeriesPoint(0, 0.0, 9.0), SeriesPoint(1, 1.0, 5.0 + w * distance), SeriesPoint(2, 2.0, 1.0)]
+            for w in range(3)
+        }
         return figure("F", samples, short)
 
     drawn = at(0.05)
@@ -360,16 +363,18 @@ def test_values_that_are_numbers():
 
 
 def test_the_newest_finite_value():
-    worker = Worker(0, [{"step": 1, "time_s": 1.0, "x": 5}, {"step": 2, "time_s": 2.0, "x": 6}, {"step": 3, "x": None}])
+    worker = WorkerRecord(
+        0, [{"step": 1, "time_s": 1.0, "x": 5}, {"step": 2, "time_s": 2.0, "x": 6}, {"step": 3, "x": None}]
+    )
     assert worker.last("x") == 6.0 and worker.last("y") is None
     assert worker.count_at("x", 1.5) == 5.5 and worker.count_at("x", 9) == 6.0
 
 
 def test_pictures_are_thinned_and_in_the_order_of_their_steps(run, monkeypatch):
-    monkeypatch.setattr("degan.storage.runs.folder.MAX_PICTURES", 3)
+    monkeypatch.setattr("degan.storage.runs.folder.MAX_SHOWN_IMAGES", 3)
     for step in (1_000_000, 5, 40, 999_999, 2):
         save_png(run / f"fakes-{step:06d}.png", np.zeros((4, 4, 3), dtype=np.uint8))
     save_png(run / "reals.png", np.zeros((4, 4, 3), dtype=np.uint8))
     found = read_run(run)
-    assert [stem for stem, _ in found.pictures] == ["reals", "fakes-000002", "fakes-000040", "fakes-1000000"]
-    assert found.pictures_left_out == 2
+    assert [stem for stem, _ in found.sample_grids] == ["reals", "fakes-000002", "fakes-000040", "fakes-1000000"]
+    assert found.sample_grids_left_out == 2

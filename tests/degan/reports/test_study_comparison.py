@@ -21,7 +21,7 @@ from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.model_tests import Estimate, ModelTest
 from degan.storage.runs.site_details import History
-from degan.storage.runs.sites import Site, SiteReport
+from degan.storage.runs.sites import SiteRecord, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
 from tests.degan.reports.test_study_page import PLAIN, SHARED, report, rows_of
 from tests.support.run_folders import Page
@@ -33,7 +33,7 @@ def site(worker, accuracy, cases=20, state="finished", step=10, **fields):
     line = {"metric": "accuracy", "step": step, "value": accuracy, "cases": cases}
     left = SiteReport(step=10, took_part=10, metrics={"accuracy": line}, **fields)
     history = History(step=10, curves={"accuracy": [(0, 0.1), (10, accuracy)]})
-    return Site(worker, ("berlin", "paris", "oslo")[worker], state, 10, left, None, history)
+    return SiteRecord(worker, ("berlin", "paris", "oslo")[worker], state, 10, left, None, history)
 
 
 def submitted(folder, number, found, fold=None, lr=0.001, **blocks):
@@ -97,7 +97,7 @@ def test_the_mean_is_over_the_training_sites_that_every_experiment_has(tmp_path)
 def test_a_verdict_is_the_result_of_an_experiment_without_evaluations(tmp_path):
     lower = Verdict(step=10, overall=Comparison(9, 12.5, 8.25, -6.0, -2.0, "hd95", "lower"), batches=5)
     left = SiteReport(step=10, took_part=10, verdict=lower)
-    found = [Site(worker, name, "finished", 10, left) for worker, name in enumerate("ab")]
+    found = [SiteRecord(worker, name, "finished", 10, left) for worker, name in enumerate("ab")]
     table = StudyComparison("lungs", [submitted(tmp_path, 1, found)]).table()
     assert table.texts() == [["1", "finished", "hd95", "8.25", "8.25", "8.25", "-4.25"]] and "lower" in table.caption
 
@@ -152,7 +152,7 @@ def test_the_report_has_the_matrix_and_an_outside_test(tmp_path):
 
 def test_an_evaluation_claims_no_training(tmp_path):
     found = [
-        Site(n, name, "finished", 1, SiteReport(step=1, took_part=0, tests=[result("given", 0.5)]))
+        SiteRecord(n, name, "finished", 1, SiteReport(step=1, took_part=0, tests=[result("given", 0.5)]))
         for n, name in enumerate("ab")
     ]
     texts = report(tmp_path, found, {"evaluate_only": True}, init_from="model.safetensors")

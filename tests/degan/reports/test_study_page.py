@@ -14,10 +14,10 @@ from degan.reports.run_page import parts_of, write_report
 from degan.storage.runs import sites
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions
-from degan.storage.runs.sites import Site, SiteReport
+from degan.storage.runs.sites import SiteRecord, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
 from launch.status import remote
-from peers.bus.redis.visitor import Sight
+from peers.bus.redis.observer import NodeStatus
 from tests.support import studies
 from tests.support.run_folders import Page
 
@@ -41,7 +41,9 @@ def site(worker, name, gain=(0.6, 0.8, 0.1, 0.3), spans=((1, 10),), state="finis
     )
     results = [ClassResult(classes[0], 20 + worker, 0.75, 0.5), ClassResult(classes[1], None, None)]
     report = SiteReport(step=10, took_part=10, samples=1000 + worker, verdict=verdict)
-    return Site(worker, name, state, 10, report, None, history, ByClass(step=10, metric="accuracy", classes=results))
+    return SiteRecord(
+        worker, name, state, 10, report, None, history, ByClass(step=10, metric="accuracy", classes=results)
+    )
 
 
 def report(folder, found, run=SHARED, **blocks):
@@ -103,8 +105,8 @@ def test_the_files_have_the_values_of_each_site_but_one_with_another_model(tmp_p
 
 
 def test_the_page_names_who_has_declined_and_who_has_not_reported(tmp_path):
-    declined = Site(1, "paris", "finished", 10, SiteReport(step=10, took_part=10))
-    texts = report(tmp_path, [site(0, "berlin"), declined, Site(2, "oslo", "missing", 0)])
+    declined = SiteRecord(1, "paris", "finished", 10, SiteReport(step=10, took_part=10))
+    texts = report(tmp_path, [site(0, "berlin"), declined, SiteRecord(2, "oslo", "missing", 0)])
     assert texts["study-figures"].count("Not shared by paris. Nothing from oslo (missing).") == 3
     assert "Not shared by paris" in texts["study-classes"]
     for statement in (
@@ -117,7 +119,7 @@ def test_the_page_names_who_has_declined_and_who_has_not_reported(tmp_path):
 
 def test_a_study_that_asks_for_nothing_names_the_settings_and_keeps_no_stale_file(tmp_path):
     report(tmp_path, [site(0, "berlin"), site(1, "paris")])
-    found = [Site(n, name, "finished", 10, SiteReport(step=10, took_part=9)) for n, name in enumerate("ab")]
+    found = [SiteRecord(n, name, "finished", 10, SiteReport(step=10, took_part=9)) for n, name in enumerate("ab")]
     texts = report(tmp_path, found, {"steps": 10})
     assert all(f"run.share_{what}" in " ".join(texts.values()) for what in ("verdict", "curves", "classes"))
     assert not [*tmp_path.glob("*.svg"), *tmp_path.glob("c*.csv")] and "also sent" not in texts["methods"]
@@ -125,7 +127,7 @@ def test_a_study_that_asks_for_nothing_names_the_settings_and_keeps_no_stale_fil
 
 def test_a_study_with_an_epsilon_has_a_table_and_says_why_it_has_no_figures(tmp_path):
     steps = config.build(PRIVATE | {"name": "lungs", "peers": 3}).run.steps
-    texts = report(tmp_path, [Site(n, name, "finished", steps) for n, name in enumerate("abc")], **PRIVATE)
+    texts = report(tmp_path, [SiteRecord(n, name, "finished", steps) for n, name in enumerate("abc")], **PRIVATE)
     assert rows_of(tmp_path / "table.csv")[0] == {
         "site": "a",
         "state": "finished",
@@ -139,13 +141,13 @@ def test_a_study_with_an_epsilon_has_a_table_and_says_why_it_has_no_figures(tmp_
 def test_the_methods_follow_the_settings_and_the_reports(tmp_path):
     late = msgspec.structs.replace(site(1, "paris"), report=SiteReport(step=10, took_part=0, samples=77))
     mode = {"name": "federated", "local_time_s": 30, "reduce": "median"}
-    report(tmp_path, [site(0, "berlin"), late, Site(2, "oslo", "failed", 3)], mode=mode, seed=7)
+    report(tmp_path, [site(0, "berlin"), late, SiteRecord(2, "oslo", "failed", 3)], mode=mode, seed=7)
     methods = (tmp_path / "methods.md").read_text().replace("\\", "")
     stated = ("local_time_s 30", "reduce median", "10 rounds", "seed 7", "lr 0.001", "1,000 at berlin", "oslo (failed)")
     assert all(statement in methods for statement in (*stated, "without any training by paris", "Neither"))
     assert not re.search("local_steps|77|Provisional", methods)
 
-    report(tmp_path, [Site(0, "berlin", "training", 3), Site(1, "paris", "missing", 0)])
+    report(tmp_path, [SiteRecord(0, "berlin", "training", 3), SiteRecord(1, "paris", "missing", 0)])
     assert "Provisional" in (tmp_path / "methods.md").read_text()
 
 
@@ -171,6 +173,6 @@ def test_the_live_page_has_the_sections_of_the_report(tmp_path):
 def test_the_newer_of_a_sites_report_and_news_counts(tmp_path, live, expected):
     left = msgspec.to_builtins(SiteReport(step=5, took_part=5, history=History(step=5)))
     look = remote.seen(
-        studies.Study(tmp_path, ["a", "b"]).settings, [Sight(news={"history": live}, report=left), Sight()]
+        studies.Study(tmp_path, ["a", "b"]).settings, [NodeStatus(news={"history": live}, report=left), NodeStatus()]
     )
     assert remote.sites_of(look)[0].history.step == expected

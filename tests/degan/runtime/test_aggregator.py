@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from degan.runtime.on_rounds.aggregator import Aggregation
-from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.selection import CohortPolicy
 from degan.runtime.rehearsal import Rehearsal
-from peers.types import Received
+from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from tests.support.federations import experiment
 
 SIZE = 4
@@ -21,15 +21,15 @@ SHARED = np.full(SIZE, 99.0, np.float32)
 
 def aggregation_of(lines, offences=9, answer="model", **mode):
     settings, found = experiment(3, **mode), Rehearsal({"model": SIZE}, answer={answer: SIZE})
-    choices = Choices(settings, {worker: {"samples": samples} for worker, samples in enumerate((1, 1, 2))})
-    return Aggregation(settings, found, Screen(0, 10.0, offences), choices, BufferPool(), lines.append)
+    choices = CohortPolicy(settings, {worker: {"samples": samples} for worker, samples in enumerate((1, 1, 2))})
+    return Aggregation(settings, found, UpdateFilter(0, 10.0, offences), choices, BufferPool(), lines.append)
 
 
 def filled(aggregation, values, round=1, incarnation="a", extras=({}, {}, {})):
     aggregator = aggregation.begin(SHARED, 3)
     for worker, value in values.items():
         vector = np.full(SIZE, value, np.float32)
-        aggregator.add(Received("result", worker, incarnation, round, values=vector, extras=extras[worker]))
+        aggregator.add(PeerMessage("result", worker, incarnation, round, values=vector, extras=extras[worker]))
     return aggregator
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from degan.runtime.on_rounds.swaps import derangement
 from degan.training.scaling import scaled, unscaled
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(0, 2**40), st.sets(st.integers(0, 500), max_size=12), st.randoms())

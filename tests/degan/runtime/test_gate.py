@@ -15,9 +15,9 @@ import config
 import degan
 from degan.runtime.gate import HARMLESS, Gate, RecordError, UnlistedError
 from degan.storage.runs import outgoing
-from degan.storage.runs.audit_log import Record
+from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.lines import read_lines
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 from peers.session.processes import is_dead, this_host
@@ -187,14 +187,14 @@ def test_class_statistics_are_named_and_void_the_guarantee():
 
 
 def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):
-    note = Record.note
+    note = AuditLog.note
 
     def full(record, kind, *more):
         if kind == "part":
             raise OSError(errno.ENOSPC, "No space left on device")
         note(record, kind, *more)
 
-    monkeypatch.setattr(Record, "note", full)
+    monkeypatch.setattr(AuditLog, "note", full)
     with pytest.raises(degan.RunError, match=r"(?s)code 2.*sent\.jsonl: No space left"):
         degan.train(plain({"name": "partial_exchange"}), out=tmp_path, processes=False)
 

@@ -8,18 +8,18 @@ import pytest
 
 from degan import HOME
 from degan.runtime.on_rounds.leader_state import LeaderState
-from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.selection import CohortPolicy
 from peers.errors import MessageError
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.leadership import Leadership
-from peers.types import Received
+from peers.types import PeerMessage
 from tests.support.federations import experiment
 
 START = {"cohort": [0, 1], "model": [1, 2], "steps": 4}
 
 
 def state_of(worker):
-    return LeaderState(worker, Leadership([0, 1]), Deadline(1.0, 9.0), Choices(experiment(2), {}))
+    return LeaderState(worker, Leadership([0, 1]), AdaptiveDeadline(1.0, 9.0), CohortPolicy(experiment(2), {}))
 
 
 def test_a_successor_announces_the_void_rounds_and_the_stop_of_its_predecessor():
@@ -44,7 +44,7 @@ def test_a_discarded_round_is_void_unless_another_worker_has_led_since(has_follo
     state.claim()
     state.note_discarded()
     if has_followed:
-        state.follow(1, Received("round_start", 1, "", 3, fields={"term": 2}))
+        state.follow(1, PeerMessage("round_start", 1, "", 3, fields={"term": 2}))
     for _ in range(2):
         state.claim()
         assert state.announce(4, state.term, is_asked_to_stop=False)["void"] == void
@@ -61,9 +61,9 @@ def test_a_checkpoint_restores_the_void_rounds_and_the_term():
 def test_a_successor_does_not_rely_on_a_malformed_round(odd):
     state = state_of(1)
     with pytest.raises(MessageError):
-        state.note_start(Received("round_start", 0, "a", 3, fields=START | odd))
+        state.note_start(PeerMessage("round_start", 0, "a", 3, fields=START | odd))
     assert state.newest is None
-    assert state.note_start(Received("round_start", 0, "a", 3, fields=START)) == [0, 1] and state.newest
+    assert state.note_start(PeerMessage("round_start", 0, "a", 3, fields=START)) == [0, 1] and state.newest
 
 
 def test_no_part_of_the_rounds_assigns_to_a_field_of_another():

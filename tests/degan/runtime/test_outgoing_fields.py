@@ -20,7 +20,7 @@ from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.sites import SiteReport
 from degan.storage.runs.verdict import Comparison, OfClass, Verdict
 from degan.worker.__main__ import main
-from degan.worker.process.origin import Origin
+from degan.worker.process.origin import ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
 from peers.session.lease import LeaseKeeper
 from peers.types import Lease
@@ -46,7 +46,7 @@ def captured(tmp_path, redis_url, mode, highest):
         def work(worker):
             words = [str(worker), "--config", str(tmp_path / f"{worker}.yaml"), "--out", str(tmp_path / "out")]
             said = io.StringIO()
-            ends[worker] = main(words, Origin(signals=ThreadSignals(Signals()), stream=said)), said.getvalue()
+            ends[worker] = main(words, ProcessContext(signals=ThreadSignals(Signals()), stream=said)), said.getvalue()
 
         for worker in range(2):
             for name, count in (("ill", 13), ("normal", 27)):

@@ -23,7 +23,7 @@ from degan.storage.runs import identities, outgoing, protection
 from degan.storage.runs.identities import Identities, UntrustedError
 from degan.utils.integer_vectors import packed
 from launch.hosts import export
-from peers.types import Received
+from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 from tests.degan.runtime.test_gate import Wire, message
 from tests.support.runners import silent
@@ -75,8 +75,8 @@ class Sites:
         cards = {worker: self.keyrings[worker].card for worker in attempts}
         aggregator = SecureAggregator(aggregation, self.encoding, cards, ASKED)
         for worker, attempt in attempts.items():
-            aggregator.add(Received("masked", worker, "", 1, values=self.mask(worker, attempt, told[worker])))
-            aggregator.add(Received("seed", worker, "", 1, fields={"seed": self.maskers[worker].open(attempt)}))
+            aggregator.add(PeerMessage("masked", worker, "", 1, values=self.mask(worker, attempt, told[worker])))
+            aggregator.add(PeerMessage("seed", worker, "", 1, fields={"seed": self.maskers[worker].open(attempt)}))
         return aggregator
 
 

@@ -14,7 +14,7 @@ from degan.runtime.sums import SumOverSites
 from degan.storage.runs import outgoing
 from degan.training.summed import Summed
 from peers.errors import AbsentError
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.types import Lease
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

@@ -161,14 +161,14 @@ def test_a_run_that_has_passed_over_the_optimiser_resumes_with_it(use, tmp_path,
 
 
 def test_the_only_required_parameter_gets_the_part_beside_a_root_with_a_default():
-    assert user_code.Maker(lambda which, root="mine": (which, root))() == [("train", "mine"), ("test", "mine")]
+    assert user_code.DatasetFactory(lambda which, root="mine": (which, root))() == [("train", "mine"), ("test", "mine")]
 
 
 def test_a_required_root_that_is_not_set_gets_the_parts():
-    assert user_code.Maker(lambda root: root)() == ["train", "test"]
+    assert user_code.DatasetFactory(lambda root: root)() == ["train", "test"]
     for function in (lambda root: {}[root], lambda root, part: root):
         with pytest.raises(UsageError, match="needs its root"):
-            user_code.Maker(function)()
+            user_code.DatasetFactory(function)()
 
 
 def test_a_classifier_whose_validation_step_needs_a_trainer_keeps_the_built_in_metrics(use, caplog):

@@ -9,7 +9,7 @@ import redis
 import peers
 from degan.settings.peers_wording import SITE_FIXES, TERMS, in_degans_words
 from degan.utils.command_names import INVITED
-from peers.bus.redis.complaints import COMPLAINTS, SILENCES, bus_error
+from peers.bus.redis.diagnosis import CONNECTION_ERRORS, SERVER_ERRORS, bus_error
 from peers.doctor.checkup import OF_OUR_NODE
 from peers.errors import DuplicateError
 
@@ -46,7 +46,11 @@ def test_the_words_last_until_the_last_of_two_overlapping_workers_ends():
 
 def test_each_fix_of_a_site_is_for_a_code_that_exists():
     checks = [check.__name__ for check in OF_OUR_NODE]
-    assert SITE_FIXES.keys() <= {DuplicateError.code, *checks, *(one.code for one in (COMPLAINTS | SILENCES).values())}
+    assert SITE_FIXES.keys() <= {
+        DuplicateError.code,
+        *checks,
+        *(one.code for one in (SERVER_ERRORS | CONNECTION_ERRORS).values()),
+    }
 
 
 def test_each_argument_in_a_message_has_a_setting_and_none_is_spelled_out():

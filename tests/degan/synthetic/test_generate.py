@@ -27,7 +27,7 @@ from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.saved import Saved
 from degan.synthetic import membership
 from degan.synthetic.copies import CopyCheck
-from degan.synthetic.drawing import Sampler
+from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages
 from tests.support.workers import Worker
 
@@ -289,7 +289,7 @@ def test_without_the_data_the_card_claims_nothing_and_no_copy_can_be_dropped(run
     ],
 )
 def test_the_images_that_trained_the_generator_are_checked(run, tmp_path, changes, images, other_sites):
-    sampler = Sampler.load(edited(run, tmp_path, **changes), 0)
+    sampler = StoredGenerator.load(edited(run, tmp_path, **changes), 0)
     reals = RealImages.load(sampler, sampler.settings.data)
     assert (len(reals.training.labels), reals.other_sites) == (images, other_sites)
 
@@ -367,7 +367,7 @@ def test_a_class_that_is_drawn_well_does_not_pass_for_membership():
     def passes(count, random):
         yield (lambda latents, labels: 0.1 * noise(count, 9, (1, 4, 4)).samples), torch.empty(count, 0)
 
-    sampler = Sampler(None, "", 0, (1, 4, 4), ("faint", "strong"), (0, 1), None, passes)
+    sampler = StoredGenerator(None, "", 0, (1, 4, 4), ("faint", "strong"), (0, 1), None, passes)
     result = membership.measure(sampler, RealImages(images(200, 30, 0), images(30, 200, 2), 0, True), seed=0)
     assert result.pairs == 60 and result.low < 0.5 < result.high and not result.is_detected
     assert membership.measure(sampler, RealImages(images(200, 0, 0), images(9, 200, 2), 0, True), seed=0) is None

@@ -9,7 +9,7 @@ import torch
 from degan.runtime.driver import Driver
 from degan.runtime.stand_in import StandIn
 from degan.runtime.training import Training
-from degan.training.random_generators import OwnGenerator
+from degan.training.random_generators import WorkerRandomState
 from degan.worker.faults import FaultInjector
 from peers.chaos.faults import Faults
 from tests.support import classifiers
@@ -88,7 +88,7 @@ def test_dropout_in_the_networks_of_others_draws_from_the_generator_of_its_worke
 
     def loss(seed_of_process):
         pair = new_pair(settings, 0)
-        pair.wrap(OwnGenerator(3, pair.device).hold)
+        pair.wrap(WorkerRandomState(3, pair.device).hold)
         own = algorithm_of(settings, pair)
         latents = np.ones((BATCH, own.gan.latent), np.float32)
         torch.manual_seed(seed_of_process)

@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 import config
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.on_end.auxiliary_gan import Beside
+from degan.runtime.on_end.auxiliary_gan import AuxiliaryGan
 from degan.runtime.split_step import SplitStep
 from degan.runtime.training import Training
 from degan.storage.artifacts import learner_state
@@ -163,7 +163,7 @@ def test_a_gan_accumulates_the_gradients_of_its_batches(updates):
 def test_the_gan_beside_a_one_shot_teacher_takes_one_step_for_the_accumulated_batches():
     pair = pair_of("optimiser.accumulate=2", "optimiser.algorithm=adam")
     batches = [Batch(torch.rand(4, 1, 4, 4), torch.zeros(4, dtype=torch.int64))] * 2
-    Beside(pair.settings, pair, print).train(1, batches)
+    AuxiliaryGan(pair.settings, pair, print).train(1, batches)
     assert pair.state()[1]["generator"] == 1
 
 

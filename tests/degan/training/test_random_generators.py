@@ -6,7 +6,7 @@ import threading
 
 import torch
 
-from degan.training.random_generators import OwnGenerator, seeded
+from degan.training.random_generators import WorkerRandomState, seeded
 from tests.support.fleets import in_threads
 
 CPU = torch.device("cpu")
@@ -24,7 +24,7 @@ class Drawer:
 
 def held(seed: int) -> Drawer:
     drawer = Drawer()
-    OwnGenerator(seed, CPU).hold(drawer)
+    WorkerRandomState(seed, CPU).hold(drawer)
     return drawer
 
 

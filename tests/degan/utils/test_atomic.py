@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from degan.utils.atomic import PRIVATE, restore_earlier, whole_folder, write_whole
+from degan.utils.atomic import PRIVATE, atomic_folder, restore_earlier, write_atomically
 from tests.support.deaths import at_each_operation
 
 
@@ -22,17 +22,17 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path):
         temporary.write_text("half")
         raise OSError(28, "No space left on device")
 
-    write_whole(tmp_path / "file", "old")
+    write_atomically(tmp_path / "file", "old")
     with pytest.raises(OSError, match="No space"):
-        write_whole(tmp_path / "file", write)
+        write_atomically(tmp_path / "file", write)
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("file", "old")]
 
 
 def test_an_error_names_the_file_and_the_longest_name_is_written(tmp_path):
     with pytest.raises(FileNotFoundError) as raised:
-        write_whole(tmp_path / "missing" / "file", b"")
+        write_atomically(tmp_path / "missing" / "file", b"")
     assert raised.value.filename == str(tmp_path / "missing" / "file")
-    write_whole(tmp_path / ("n" * 255), b"long")
+    write_atomically(tmp_path / ("n" * 255), b"long")
     assert (tmp_path / ("n" * 255)).read_bytes() == b"long"
 
 
@@ -40,23 +40,23 @@ def test_a_private_file_is_private_from_its_first_byte_and_a_mode_holds_against_
     modes = []
     before = os.umask(0)
     try:
-        write_whole(tmp_path / "key", lambda temporary: modes.append(mode_of(temporary)), mode=PRIVATE)
+        write_atomically(tmp_path / "key", lambda temporary: modes.append(mode_of(temporary)), mode=PRIVATE)
         os.umask(0o077)
-        write_whole(tmp_path / "certificate", "public", mode=0o644)
+        write_atomically(tmp_path / "certificate", "public", mode=0o644)
     finally:
         os.umask(before)
     assert [*modes, mode_of(tmp_path / "key"), mode_of(tmp_path / "certificate")] == [0o600, 0o600, 0o644]
 
 
 def test_a_file_that_may_not_be_replaced_stays(tmp_path):
-    write_whole(tmp_path / "key", "first", may_replace=False)
+    write_atomically(tmp_path / "key", "first", may_replace=False)
     with pytest.raises(FileExistsError):
-        write_whole(tmp_path / "key", "second", may_replace=False)
+        write_atomically(tmp_path / "key", "second", may_replace=False)
     assert (tmp_path / "key").read_text() == "first"
 
 
 def fill(path: Path, text: str, **how: bool) -> None:
-    with whole_folder(path, **how) as folder:
+    with atomic_folder(path, **how) as folder:
         (folder / "a").write_text(text)
         (folder / "b").write_text(text)
 

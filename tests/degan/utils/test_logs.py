@@ -7,7 +7,7 @@ import logging
 import sys
 import threading
 
-from degan.utils.logs import Log, Screen, undated
+from degan.utils.logs import Log, TerminalHandler, undated
 
 
 def test_a_line_is_shown_and_logged(tmp_path, capsys):
@@ -35,7 +35,7 @@ def test_an_unwritable_file_is_reported_once(tmp_path, capsys):
 
 def test_a_thread_takes_over_its_own_lines_only(capsys):
     logger = logging.getLogger("degan.utils.cache")
-    with Log(Screen(sys.stdout)).taking_over(is_thread_only=True):
+    with Log(TerminalHandler(sys.stdout)).taking_over(is_thread_only=True):
         logger.warning("mine")
         other = threading.Thread(target=logger.warning, args=("of another worker",))
         other.start()
@@ -47,8 +47,8 @@ def test_logs_that_end_in_any_order_lose_no_line_and_restore_the_level(capsys):
     logger = logging.getLogger("degan")
     before = logger.level
     with contextlib.ExitStack() as first, contextlib.ExitStack() as second:
-        first.enter_context(Log(Screen(sys.stdout)).taking_over())
-        second.enter_context(Log(Screen(sys.stdout)).taking_over())
+        first.enter_context(Log(TerminalHandler(sys.stdout)).taking_over())
+        second.enter_context(Log(TerminalHandler(sys.stdout)).taking_over())
         first.close()
         logger.info("of the second worker")
     assert capsys.readouterr().out == "of the second worker\n"

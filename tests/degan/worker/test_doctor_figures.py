@@ -10,19 +10,19 @@ import pytest
 import torch
 
 import config
-from degan.data.dataset_summary import Found
-from degan.runtime.needs import Needs
+from degan.data.dataset_summary import DatasetSummary
+from degan.runtime.requirements import Requirements
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.training.gan_pair import GanPair
 from degan.worker import checkup
 from degan.worker.sections import Section, as_text
 from degan.worker.setup import Setup
 from peers.doctor.findings import FAIL, OK, WARN, Finding
-from peers.doctor.node import Visit
+from peers.doctor.node import NodeRequirements
 from tests.support.leaves import plain
 
 TINY = {"name": "mlp", "latent": 2, "hidden": 3, "image_size": 4}
-NEEDS = Needs(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=4 * 2**20)
+NEEDS = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=4 * 2**20)
 MIB = 2**20
 HERE, AWAY = "redis://127.0.0.1:7001", "redis://192.0.2.1:7002"
 
@@ -30,7 +30,7 @@ HERE, AWAY = "redis://127.0.0.1:7001", "redis://192.0.2.1:7002"
 @pytest.fixture
 def visits(monkeypatch):
     """The visits to the nodes."""
-    found: list[Visit] = []
+    found: list[NodeRequirements] = []
     monkeypatch.setattr(checkup, "look", lambda visit: found.append(visit) or [])
     monkeypatch.setattr(checkup, "is_here", lambda url: "127.0.0.1" in url or url.startswith("unix"))
     return found
@@ -145,7 +145,7 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
     settings = config.build(plain("seed", model={"name": "dcgan", "latent": 8, "width": 8}))
     pair = GanPair(settings, (1, 32, 32), 0, torch.device("cpu"))
     shard = SimpleNamespace(state=dict)
-    made = Setup(settings, 0, shard, pair, None, (), [], {}, Found(data="digits"), None)
+    made = Setup(settings, 0, shard, pair, None, (), [], {}, DatasetSummary(data="digits"), None)
     # The state of the mode is a window and the values that a codec has dropped.
     kept = {name: torch.zeros(pair.size).numpy() for name in ("window", "kept")}
     checkpoint: Checkpoint = made.checkpoint(3, (kept, {}))

@@ -13,7 +13,7 @@ import pytest
 
 from config import UsageError
 from degan.worker.process import fork_server
-from launch.local.forks import Call, Client
+from launch.local.forks import Client, WorkerCall
 
 ROOT = Path(__file__).resolve().parent.parent.parent.parent
 END_S = 30.0
@@ -49,7 +49,7 @@ def test_each_end_is_told_as_it_was(client, tmp_path):
         # A process that a worker leaves behind does not hide the worker's end.
         "os.fork() or signal.pause(); sys.exit(4)": 4,
     }
-    waiting, *ending = client.ask([[Call([line], tmp_path / "log.txt")] for line in ["signal.pause()", *ends]])
+    waiting, *ending = client.ask([[WorkerCall([line], tmp_path / "log.txt")] for line in ["signal.pause()", *ends]])
     assert [one.wait(END_S) for one in ending] == list(ends.values())
     os.killpg(ending[-1].pid, signal.SIGKILL)
     assert waiting.poll() is None and waiting.pid

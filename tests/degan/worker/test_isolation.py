@@ -6,21 +6,25 @@ import pytest
 
 import config
 from degan.storage.runs import facts
-from degan.storage.runs.records import Worker as Record
+from degan.storage.runs.records import WorkerRecord as Record
 from degan.worker.isolation import IsolatedError, Isolation
 from peers.errors import StalledError
-from peers.types import Company
+from peers.types import MembershipView
 from tests.support.loops import Live
 from tests.support.workers import Worker, experiment
 
-TOGETHER, ALONE, LEFT = Company((1, 2), (), False), Company((), (1, 2), False), Company((), (), False)
+TOGETHER, ALONE, LEFT = (
+    MembershipView((1, 2), (), False),
+    MembershipView((), (1, 2), False),
+    MembershipView((), (), False),
+)
 
 
 @pytest.fixture
 def live(tmp_path, monkeypatch):
     """A run of ten steps that take 10.5, 11, 11.5 s and so on, which loses its peers at a step, or finds them."""
 
-    def make(peers_at: dict[int, Company], *words: str) -> Live:
+    def make(peers_at: dict[int, MembershipView], *words: str) -> Live:
         one = Live(tmp_path / "run", monkeypatch)
         one.settings = one.setup.settings = config.load(
             "smoke", (*(f"run.{k}={v}" for k, v in PERIODS.items()), *words)
@@ -52,21 +56,21 @@ def test_a_worker_that_is_alone_at_the_end_names_its_first_step_alone(live):
 
 
 def test_the_first_steps_alone_are_logged_when_they_come(live):
-    one = live({5: Company((), (2,), False)}, "bus.on_isolation=go_on", "connect_timeout_s=7")
+    one = live({5: MembershipView((), (2,), False)}, "bus.on_isolation=go_on", "connect_timeout_s=7")
     ended(one)
     assert one.logged[0] == ("alone since step 5: worker 2 is unreachable; continuing alone (bus.on_isolation: go_on)")
     assert one.logged[-1] == "finished after 10 steps and 42.5 s"
 
 
 @pytest.mark.parametrize("policy", ["stop", "go_on"])
-@pytest.mark.parametrize("peers", [LEFT, Company((), (2,), True), Company((1,), (2,), False)])
+@pytest.mark.parametrize("peers", [LEFT, MembershipView((), (2,), True), MembershipView((1,), (2,), False)])
 def test_a_worker_whose_peers_ended_or_that_has_one_is_not_isolated(live, policy, peers):
     one = live({5: peers}, f"bus.on_isolation={policy}", "connect_timeout_s=1")
     assert one.run() == 10 and one.logged == ["finished after 10 steps and 42.5 s"]
 
 
 def test_peers_that_come_back_leave_a_line_and_no_error(live):
-    one = live({3: ALONE, 6: Company((2,), (1,), False), 8: ALONE, 9: TOGETHER}, "bus.on_isolation=go_on")
+    one = live({3: ALONE, 6: MembershipView((2,), (1,), False), 8: ALONE, 9: TOGETHER}, "bus.on_isolation=go_on")
     assert one.run() == 10
     assert "worker 2 is back; trained alone from step 3 to 5" in one.logged
     assert "worker 1, 2 is back; trained alone from step 8 to 8" in one.logged
@@ -74,7 +78,7 @@ def test_peers_that_come_back_leave_a_line_and_no_error(live):
     assert [line.get("alone_steps") for line in one.stats] == [1, 3, 4, 4]
 
 
-@pytest.mark.parametrize("goodbye", [LEFT, Company((), (2,), False)])
+@pytest.mark.parametrize("goodbye", [LEFT, MembershipView((), (2,), False)])
 def test_a_goodbye_that_comes_late_ends_no_isolation(live, goodbye):
     """The peers that were lost have stopped meanwhile; they are not back."""
     text = ended(live({5: ALONE, 7: goodbye}, "bus.on_isolation=go_on"))
@@ -82,7 +86,7 @@ def test_a_goodbye_that_comes_late_ends_no_isolation(live, goodbye):
 
 
 def test_peers_that_have_finished_meanwhile_end_an_isolation(live):
-    one = live({5: ALONE, 7: Company((), (), True)}, "bus.on_isolation=go_on")
+    one = live({5: ALONE, 7: MembershipView((), (), True)}, "bus.on_isolation=go_on")
     assert one.run() == 10
     assert "the others have finished; trained alone from step 5 to 6" in one.logged
     assert one.logged[-1] == "trained alone from step 5 to 6 (of 10)"

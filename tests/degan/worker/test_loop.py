@@ -337,7 +337,7 @@ def test_a_checkpoint_that_cannot_be_saved_is_logged_and_the_last_one_must_be(li
 def test_who_was_away_at_the_end_takes_the_model_of_others_only_where_all_end_alike(live, monkeypatch, ends_alike):
     """A one-shot worker that comes back late still has its own steps to do, and a cell its own networks."""
     live(steps=6).run()
-    monkeypatch.setattr(final_model, "take", lambda *given: final_model.Taken(1, 0))
+    monkeypatch.setattr(final_model, "take", lambda *given: final_model.ModelOrigin(1, 0))
     monkeypatch.setattr(final_model, "give", lambda *given: None)
     one = live(resume_from=(6,))
     one.mode.ends_alike, one.setup.facts = ends_alike, {}

@@ -11,7 +11,7 @@ import pytest
 import config
 from degan.reports.text import duration
 from degan.worker import progress
-from degan.worker.progress import Progress, StepReport, text_of
+from degan.worker.progress import StepReport, WorkerProgress, text_of
 
 
 class StandInConsole:
@@ -36,7 +36,7 @@ def made():
     """A progress of a run of 2,000 steps with 3 workers, and its clock."""
     clock = SimpleNamespace(now_s=100.0)
     settings = config.load("smoke", ["peers=3", "run.steps=2000"])
-    return Progress(StandInConsole(), settings, lambda: clock.now_s), clock
+    return WorkerProgress(StandInConsole(), settings, lambda: clock.now_s), clock
 
 
 def moment(step: int, losses=None, live: int = 2, line=None, metrics=None) -> StepReport:
@@ -105,7 +105,7 @@ def test_a_worker_that_makes_no_step_shows_for_how_long(made):
 
 def test_a_worker_without_peers_has_no_figure_of_them():
     for words in (["peers=1"], ["peers=3", "mode.name=local"]):
-        one = Progress(StandInConsole(), config.load("smoke", words))
+        one = WorkerProgress(StandInConsole(), config.load("smoke", words))
         one.note(moment(1, live=0, line={"staleness_max": 0}))
         assert one.fields(is_line=True).keys() == {"step", "steps", "losses"}
 
@@ -126,7 +126,7 @@ def test_the_thread_writes_lines_and_draws(monkeypatch, has_bar):
     monkeypatch.setattr(progress, "LINE_S", 0.02)
     monkeypatch.setattr(progress, "DRAW_S", 0.01)
     console = StandInConsole(has_bar)
-    one = Progress(console, config.load("smoke", ["run.steps=20"]))
+    one = WorkerProgress(console, config.load("smoke", ["run.steps=20"]))
     one.note(moment(5))
     one.start()
     assert console.told.wait(20)
@@ -153,7 +153,7 @@ def test_a_floor_does_not_take_the_place_of_its_metric(made):
 
 def test_each_symptom_is_one_warning():
     console = StandInConsole()
-    one = Progress(console, config.load("smoke"))
+    one = WorkerProgress(console, config.load("smoke"))
     untrained = {"coverage500_classes": 1.0, "classes": 10.0}
     for step in range(1, 1201):
         one.note(moment(step, line={"step": step, "d_loss": float(step < 600)}, metrics=untrained))

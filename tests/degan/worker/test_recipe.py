@@ -7,7 +7,7 @@ from PIL import Image
 import config
 from benchmarks.shapes import draw
 from degan.data.base import ImageSource
-from degan.data.dataset_summary import Found
+from degan.data.dataset_summary import DatasetSummary
 from degan.data.sources import dataset, load, prepare
 from degan.errors import DataError, UsageError
 from degan.models import pretrained
@@ -26,7 +26,7 @@ from tests.support.pretrained import need
     [(8, 1, True, 32), (500, 1, False, 32), (500, 8, False, 64), (200, 1, True, 128), (4000, 1, True, 256)],
 )
 def test_the_size_fits_the_pictures_and_the_machine(side, cores, has_gpu, size):
-    found = Found(data="folder", classes=("a",), train=(100,), sizes=((2 * side, side),))
+    found = DatasetSummary(data="folder", classes=("a",), train=(100,), sizes=((2 * side, side),))
     assert blocks_for(found, 2, cores, has_gpu)["model"]["image_size"] == size
 
 
@@ -35,14 +35,14 @@ def test_the_size_fits_the_pictures_and_the_machine(side, cores, has_gpu, size):
     [((50, 2), True, 16), ((9, 9), True, 9), ((4, 4), False, 4), ((99,), False, 16)],
 )
 def test_classes_and_batches_fit_the_number_of_pictures(train, is_conditional, batch):
-    found = Found(data="folder", classes=tuple("ab"[: len(train)]), train=train, sizes=((32, 32),))
+    found = DatasetSummary(data="folder", classes=tuple("ab"[: len(train)]), train=train, sizes=((32, 32),))
     blocks = blocks_for(found, 2, 1, False)
     assert (blocks["conditional"], blocks["data"]["batch_size"]) == (is_conditional, batch)
 
 
 @pytest.mark.parametrize("mode", ["partial_exchange", "gossip", "diloco", "mixture", "multi_discriminator", "cellular"])
 def test_photos_with_classes_get_a_file_for_unequal_sites(mode):
-    found = Found(data="folder", classes=("a", "b"), train=(600, 600), sizes=((32, 32),))
+    found = DatasetSummary(data="folder", classes=("a", "b"), train=(600, 600), sizes=((32, 32),))
     plain = config.build(config.parse(experiment_text("a", "folder", "r", mode, 4)))
     blocks = blocks_for(found, 4, 1, False, mode=plain.mode)
     settings = config.build(config.parse(experiment_text("a", "folder", "r", mode, 4, blocks)))

@@ -23,7 +23,7 @@ from degan.worker import __main__ as worker_main
 from degan.worker import incarnation, setup
 from degan.worker.faults import LOADS, OWN, FaultInjector, script
 from degan.worker.isolation import IsolatedError
-from degan.worker.process.origin import Origin
+from degan.worker.process.origin import ProcessContext
 from degan.worker.process.signals import Signals
 from peers.chaos.faults import Faults
 from peers.errors import AbsentError, BusError, LeaseExpiredError, SetupError
@@ -45,7 +45,7 @@ class Incarnations:
         patch.setattr(Signals, "install", lambda signals, is_site: self.built.append("installed"))
         self.signals: Signals | None = None
 
-    def build_setup(self, settings: config.Experiment, number: int, origin: Origin) -> Any:
+    def build_setup(self, settings: config.Experiment, number: int, origin: ProcessContext) -> Any:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list, train=(9,), test=(2,))

@@ -168,7 +168,7 @@ def test_a_job_is_stopped_queued_again_and_ends_as_if_nothing_had_been(tmp_path)
 def steps(out: Path) -> int:
     if not (out / "w0" / "stats.jsonl").exists():
         return 0
-    return read_run(out, has_pictures=False).workers[0].step or 0
+    return read_run(out, with_images=False).workers[0].step or 0
 
 
 def wait_for(true, cluster: Slurm, out: Path, timeout_s: float = 150.0) -> None:

@@ -24,7 +24,7 @@ from config import UsageError
 from degan.utils.pid_files import hold
 from launch.dashboard import run_cache, server
 from launch.dashboard.follower import Follower
-from launch.dashboard.run_cache import Shelf
+from launch.dashboard.run_cache import RunCache
 from launch.output import Output
 from tests.support.browser import CHROMIUM, open_browser
 from tests.support.run_folders import Page, make_leader_based_run, make_run, metric_lines, stats_line
@@ -46,7 +46,7 @@ def runs(tmp_path, monkeypatch):
 
 @pytest.fixture
 def client(runs):
-    with TestClient(server.build(Shelf([runs]))) as client:
+    with TestClient(server.build(RunCache([runs]))) as client:
         yield client
 
 
@@ -126,7 +126,7 @@ def test_changes_arrive_and_a_run_may_be_deleted_while_it_is_watched(address, ru
 
 
 def test_many_watchers_cost_one_reading(runs, monkeypatch):
-    found, read, seen = Shelf([runs]), run_cache.RunReader.read, []
+    found, read, seen = RunCache([runs]), run_cache.RunReader.read, []
     monkeypatch.setattr(run_cache, "LOOK_S", 60.0)
     monkeypatch.setattr(run_cache.RunReader, "read", lambda reader: seen.append(reader) or read(reader))
     with ThreadPoolExecutor(8) as pool:
@@ -164,7 +164,7 @@ def test_the_list_has_its_rows_as_they_are_read_and_the_newest_run_first(runs, m
     monkeypatch.setattr(run_cache, "glance", slowly)
     monkeypatch.setattr(run_cache, "time", SimpleNamespace(monotonic=lambda: clock[0], time_ns=time.time_ns))
     os.utime(runs / "two", (0, time.time() + 60))
-    found = Shelf([runs])
+    found = RunCache([runs])
     first = found.overview()
     assert list(first) == ["count", "run-two"] and first["count"].html == "1 of 3 runs"
     found.read_rows()
@@ -178,7 +178,7 @@ def test_a_run_whose_workers_are_killed_is_no_longer_running(runs):
     """No file changes."""
     append(runs / "one", 500)
     (runs / "one" / "w1" / "stats.jsonl").write_text("")
-    found = Shelf([runs])
+    found = RunCache([runs])
     with hold(runs / "one" / "w0" / "pid"):
         assert "Running" in found.overview()["run-one"].html and "Running" in found.page("one").parts()["state"].html
     assert "Running" not in found.overview()["run-one"].html + found.page("one").parts()["state"].html
@@ -235,7 +235,7 @@ def test_texts_of_a_run_are_no_markup(client, runs):
 
 
 def test_beyond_this_machine_a_token_is_needed(runs):
-    with TestClient(server.build(Shelf([runs]), token="right")) as client:
+    with TestClient(server.build(RunCache([runs]), token="right")) as client:
         for path in ("/", "/runs/one/", "/events", "/live.js", "/?token=wrong", "/?token=", "/?token=%C3%A4"):
             assert client.get(path).status_code == 403, path
         answer = client.get("/?token=right")
@@ -256,7 +256,7 @@ def test_the_address_for_others_names_this_machine(runs, monkeypatch, capsys):
 def test_two_pages_on_two_ports_of_a_host_keep_their_tokens(runs):
     """A browser gives the cookies of a host to all of its ports; two tunnels of ssh end at one host, too."""
     first, second = (
-        TestClient(server.build(Shelf([runs]), token=f"of {port}"), base_url=f"http://localhost:{port}")
+        TestClient(server.build(RunCache([runs]), token=f"of {port}"), base_url=f"http://localhost:{port}")
         for port in (8080, 8081)
     )
     assert first.get("/?token=of 8080").status_code == 200
@@ -270,14 +270,14 @@ def test_two_pages_on_two_ports_of_a_host_keep_their_tokens(runs):
 
 
 def test_a_page_of_another_site_cannot_read_by_a_name_of_its_own(runs):
-    with TestClient(server.build(Shelf([runs]), hosts=["127.0.0.1"]), base_url="http://127.0.0.1") as client:
+    with TestClient(server.build(RunCache([runs]), hosts=["127.0.0.1"]), base_url="http://127.0.0.1") as client:
         assert client.get("/").status_code == 200
         assert client.get("/", headers={"Host": "evil.example"}).status_code == 400
 
 
 def test_a_folder_that_is_not_there_and_a_port_that_is_taken(runs):
     with pytest.raises(UsageError, match="nowhere"):
-        Shelf([Path("nowhere")])
+        RunCache([Path("nowhere")])
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
         pytest.raises(UsageError, match="in use.*--port"),

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from launch.hosts import agent, fleet
 from launch.hosts.fleet import HostFleet, HostWorker
 from launch.hosts.ssh import Host, LostError
@@ -70,7 +70,7 @@ def test_a_file_that_a_worker_has_made_anew_is_read_from_its_beginning(tmp_path,
 
     def resume():
         if next(looks) == 2:
-            write_whole(stats, LINES[:200] + b"another\n" + LINES)
+            write_atomically(stats, LINES[:200] + b"another\n" + LINES)
             is_new.set()
 
     host.before = resume

@@ -17,12 +17,12 @@ from launch.hosts.certificates import Authority
 from launch.hosts.nodes import COMMANDS
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.client import connect, open_link
+from peers.bus.redis.observer import RunObserver
 from peers.bus.redis.resp import command
 from peers.bus.redis.tls import TlsConnection, TlsLink
-from peers.bus.redis.visitor import Visitor
 from peers.doctor.checkup import admit
 from peers.errors import DuplicateError, UnreachableError
-from peers.types import Sought
+from peers.types import RoundQuery
 from tests.peers.bus.test_bus import lease, read
 from tests.support.checkups import visit
 from tests.support.secured import access, admin, secure_folder, server, servers
@@ -102,8 +102,8 @@ def test_the_users_may_do_exactly_what_a_bus_does(tmp_path):
             assert [len(entry.payload) for entry in read(peer, 4)].count(300_000) == 3
             assert peer.holds(0, "life0", 2) and peer.leases(0)[0].incarnation == "life0"
             for low, high, board, count in ((7, 7, "", 3), (1, None, "1", 1)):
-                assert len(peer.look({0: Sought("life0", low, high, board)}, 5.0)[0].entries) == count
-            assert len(peer.fetch(0, Sought("life0", 7, 7), 1_000_000).entries) == 3
+                assert len(peer.look({0: RoundQuery("life0", low, high, board)}, 5.0)[0].entries) == count
+            assert len(peer.fetch(0, RoundQuery("life0", 7, 7), 1_000_000).entries) == 3
             mine.clear("1")
             assert peer.get_state(0, "life0", ["hello", "model"]) == {"hello": b"1"}
             mine.release()
@@ -130,7 +130,7 @@ def test_a_person_with_the_secrets_of_one_worker_sees_all_and_asks_that_one(tmp_
         for number in (0, 1):
             buses.append(RedisBus("visited", number, urls, "a", (1 - number,), 10, 10, access=access(made, number)))
             buses[-1].claim(lease(buses[-1]), 20, lambda old: True)
-        visitor = Visitor("visited", urls, access(made, 1))
+        visitor = RunObserver("visited", urls, access(made, 1))
         assert [sight.lease.incarnation for sight in visitor.look()] == ["a", "a"]
         assert visitor.look()[0].used_bytes > 0 and visitor.ask_to_stop() == [1]
         for bus in buses:

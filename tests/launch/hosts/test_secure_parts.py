@@ -17,7 +17,7 @@ from degan.settings.security import read_secrets
 from launch.__main__ import main
 from launch.hosts import nodes
 from launch.hosts.certificates import Authority
-from launch.hosts.nodes import Node
+from launch.hosts.nodes import NodeAddress
 from peers.bus.redis.tls import Access, TlsConnection
 from peers.errors import SetupError
 from tests.support.workers import experiment
@@ -155,7 +155,11 @@ def test_a_certificate_is_for_its_host_as_server_and_as_client(host, names):
 
 def test_the_hosts_and_ports_of_the_nodes():
     found = nodes.nodes_of(settings(HOSTS))
-    assert found == [Node("host0", 7000), Node("host1", 6379), Node("10.0.0.3", 6380, 2, "/run/redis.sock")]
+    assert found == [
+        NodeAddress("host0", 7000),
+        NodeAddress("host1", 6379),
+        NodeAddress("10.0.0.3", 6380, 2, "/run/redis.sock"),
+    ]
     assert [node.url for node in found] == [
         "rediss://host0:7000",
         "rediss://host1:6379",
@@ -163,8 +167,8 @@ def test_the_hosts_and_ports_of_the_nodes():
     ]
     moved = nodes.nodes_of(settings(HOSTS), ["a", "b:1", "c"])
     assert [node.place for node in moved] == [("a", 7000), ("b", 1), ("c", 6380)]
-    assert nodes.nodes_of(settings(2), ["a", "b:7"]) == [Node("a", 6379), Node("b", 7)]
-    assert Node("fd00::1", 6379).url == "rediss://[fd00::1]:6379"
+    assert nodes.nodes_of(settings(2), ["a", "b:7"]) == [NodeAddress("a", 6379), NodeAddress("b", 7)]
+    assert NodeAddress("fd00::1", 6379).url == "rediss://[fd00::1]:6379"
 
 
 @pytest.mark.parametrize(
@@ -188,7 +192,7 @@ def test_invalid_nodes(peers, hosts, message):
 
 
 def test_the_write_permissions_of_the_users():
-    places = [Node("a", 1), Node("b", 1), Node("a", 1)]
+    places = [NodeAddress("a", 1), NodeAddress("b", 1), NodeAddress("a", 1)]
     lines = nodes.users("run", places, ("a", 1), ["p0", "p1", "p2"]).splitlines()
     assert lines[0] == "user default off resetpass resetkeys resetchannels -@all"
     assert [re.findall(r"%RW~\S+", line) for line in lines[1:]] == [["%RW~degan:run:0:*"], [], ["%RW~degan:run:2:*"]]
@@ -196,16 +200,16 @@ def test_the_write_permissions_of_the_users():
     assert [
         hashlib.sha256(p).hexdigest() in line for p, line in zip((b"p0", b"p1", b"p2"), lines[1:], strict=True)
     ] == [True] * 3
-    assert "+select" not in lines[1] and "+select" in nodes.users("run", [Node("a", 1, 3)], ("a", 1), ["p"])
+    assert "+select" not in lines[1] and "+select" in nodes.users("run", [NodeAddress("a", 1, 3)], ("a", 1), ["p"])
 
 
 def test_the_conf_of_a_node():
-    lines = nodes.conf(Node("host0", 7000, socket="/run/x y.sock"), False).splitlines()
+    lines = nodes.conf(NodeAddress("host0", 7000, socket="/run/x y.sock"), False).splitlines()
     for line in ("port 0", "tls-port 7000", "tls-auth-clients yes", "aclfile users.acl", "maxmemory-policy noeviction"):
         assert line in lines
     assert 'unixsocket "/run/x y.sock"' in lines and "bind * -::*" in lines
     assert "client-output-buffer-limit normal 64mb 32mb 5" in lines and "enable-debug-command no" in lines
-    assert "bind 127.0.0.1 -::1" in nodes.conf(Node("localhost", 1), True)
+    assert "bind 127.0.0.1 -::1" in nodes.conf(NodeAddress("localhost", 1), True)
 
 
 # --- the command -----------------------------------------------------------------------------------

@@ -16,14 +16,14 @@ import redis
 
 import config
 from config import UsageError
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 from launch import processes
 from launch.__main__ import main as launch_main
 from launch.interrupts import Interrupts
 from launch.local import plan, servers
 from launch.local.folder import RunFolder
 from launch.status import table
-from launch.status.progress import Progress, Row
+from launch.status.progress import RunProgress, WorkerRow
 from tests.support.node_urls import split_socket
 
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc and uses pidfds")
@@ -122,9 +122,9 @@ def test_starting_loads_no_torch():
 
 def row_of(worker, state="training", total=2000, **line):
     """A row whose newest line is `line`; without any line where it is empty."""
-    record = Worker(worker)
+    record = WorkerRecord(worker)
     assert not line or record.add(line)
-    return Row(record, total, Records({worker: record}), state)
+    return WorkerRow(record, total, Records({worker: record}), state)
 
 
 def test_a_table_shows_a_dash_for_an_unknown_value():
@@ -189,7 +189,7 @@ def test_columns_stand_still(monkeypatch):
     from rich.console import Console
 
     rows = [row_of(0, total=2000, step=5, d_loss=0.5, staleness_mean=1.0, live_peers=12_345)]
-    board = SimpleNamespace(rows=rows, progress=lambda: Progress(500, 2000, 61.0, 183.0))
+    board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 2000, 61.0, 183.0))
     shown = table.LiveDisplay(board)
     console = Console(width=100, force_terminal=False)
 

@@ -19,7 +19,7 @@ from launch.interrupts import Interrupts
 from launch.local import run as local
 from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
-from launch.local.plan import Commands, Plan
+from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
 from launch.output import Output
 from launch.sweep import run as sweep
@@ -67,7 +67,7 @@ def test_a_run_on_hosts_holds_its_folder(monkeypatch, tmp_path, capsys):
             lock.check_free(made.out)
         return 7
 
-    monkeypatch.setattr(lock, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(lock, "LOCK_RETRY_S", 0.0)
     monkeypatch.setattr(hosts, "run", run)
     words = ["hosts", "smoke", "--hosts", "a,b", "--out", str(tmp_path / "run")]
     assert call(*words) == 7 and not list(tmp_path.iterdir())
@@ -172,7 +172,7 @@ class Started:
         commands = Commands(prepare=("/bin/sh", "-c", prepare))
         program = Program("redis", "/usr/bin/redis-server")
         more |= {"port": 7000, "resume": resume, "isolated": True, "commands": commands}
-        self.plan = Plan(config.load("smoke"), folder, program, **more)
+        self.plan = LocalPlan(config.load("smoke"), folder, program, **more)
         self.folder = RunFolder(folder)
         self.urls = [f"redis://127.0.0.1:700{n}/0" for n in range(3)]
         self.servers = SimpleNamespace(version="7.0.15", addresses=["A", "B", "C"], start=self._start_servers)

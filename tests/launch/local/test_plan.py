@@ -23,7 +23,7 @@ from launch.local import plan, servers
 from launch.local import run as local
 from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
-from launch.local.plan import Commands, Limits, Plan
+from launch.local.plan import Commands, Limits, LocalPlan
 from launch.local.servers import Program
 
 REDIS = Program("redis", "/usr/bin/redis-server")
@@ -88,7 +88,7 @@ def test_the_workers_of_a_process_share_a_redis(tmp_path, no_search):
 
 
 def test_a_worker_is_called_by_its_number(tmp_path):
-    made = Plan(config.load("smoke"), Path("a/run"), REDIS, commands=Commands(worker=("python", "w")))
+    made = LocalPlan(config.load("smoke"), Path("a/run"), REDIS, commands=Commands(worker=("python", "w")))
     files = ["--config", "a/run/experiment.yaml", "--out", "a/run"]
     assert made.worker_words(2, resume=False) == ["2", *files]
     assert made.worker_words(0, resume=True) == ["0", *files, "--resume", "latest"]
@@ -130,7 +130,7 @@ def test_processes_that_cannot_be_are_refused(tmp_path, monkeypatch, no_search):
 
 
 def test_each_worker_has_its_own_server_or_all_the_one():
-    made = Plan(config.load("smoke", ["seed=7", "mode.slack=4"]), Path("run"), REDIS)
+    made = LocalPlan(config.load("smoke", ["seed=7", "mode.slack=4"]), Path("run"), REDIS)
     urls = [f"redis://127.0.0.1:{port}/0" for port in (1, 2, 3)]
     settings = made.settings_at(urls)
     assert settings.peers == urls and (settings.seed, settings.mode.slack) == (7, 4)
@@ -143,7 +143,7 @@ def test_servers_of_this_machine_have_no_users():
     experiment = config.load("smoke", ["peers=[rediss://a:1, rediss://b:2]", "security.folder=/secrets/w{worker}"])
     assert experiment.security.folder
     assert (
-        Plan(experiment, Path("run"), REDIS).settings_at(["redis://127.0.0.1:1/0"]).security
+        LocalPlan(experiment, Path("run"), REDIS).settings_at(["redis://127.0.0.1:1/0"]).security
         == config.load("smoke").security
     )
 
@@ -159,7 +159,7 @@ def run(tmp_path):
     return folder
 
 
-def go_on(folder: Path, *words: str, resume: bool = True) -> Plan:
+def go_on(folder: Path, *words: str, resume: bool = True) -> LocalPlan:
     return plan.make("smoke", str(folder), overrides=["run.steps=40", *words], resume=resume)
 
 
@@ -380,7 +380,7 @@ def prepare(request, tmp_path, processes):
             prepare=("/bin/sh", "-c", shell, "sh"), forks=("/bin/sh", "-c", serve, sys.executable, READY)
         )
         more = {"isolated": request.param == "isolated", "commands": commands, "limits": Limits(prepare_s=60.0)}
-        made, folder, log = Plan(config.load("smoke"), tmp_path, REDIS, **more), RunFolder(tmp_path), Heard()
+        made, folder, log = LocalPlan(config.load("smoke"), tmp_path, REDIS, **more), RunFolder(tmp_path), Heard()
         fleets.append(Fleet(made, folder))
         local._prepare(made, folder, fleets[-1], log, Interrupts())
         return log.said

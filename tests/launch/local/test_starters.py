@@ -13,8 +13,8 @@ import pytest
 
 import config
 from config import UsageError
-from launch.local.forks import Call
-from launch.local.plan import Commands, Plan
+from launch.local.forks import WorkerCall
+from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
 from launch.local.starters import Forks
 
@@ -74,7 +74,7 @@ exec(sys.argv[1])
 )
 def test_a_fork_server_that_fails_after_the_preparation_tells_why(tmp_path, line, said, processes):
     commands = Commands(forks=(sys.executable, "-c", FAILING, line))
-    starter = Forks(Plan(config.load("smoke"), tmp_path, Program("redis", None), commands=commands))
+    starter = Forks(LocalPlan(config.load("smoke"), tmp_path, Program("redis", None), commands=commands))
     try:
         # The launcher closes the files of the preparation at its end.
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
@@ -82,6 +82,6 @@ def test_a_fork_server_that_fails_after_the_preparation_tells_why(tmp_path, line
             while preparation.poll() is None:
                 time.sleep(0.01)
         with pytest.raises(UsageError, match=said):
-            starter.start([[Call(["0"], tmp_path / "log.txt")]])
+            starter.start([[WorkerCall(["0"], tmp_path / "log.txt")]])
     finally:
         starter.close()

@@ -14,14 +14,14 @@ import config
 from degan.storage.runs import events, facts
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records
-from degan.storage.runs.records import Worker as Record
+from degan.storage.runs.records import WorkerProcess as Record
 from degan.utils.logs import Log, dated
-from launch.local.fleet import Worker
+from launch.local.fleet import WorkerProcess
 from launch.local.folder import RunFolder
-from launch.local.plan import Commands, Plan
+from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
 from launch.status import table
-from launch.status.progress import Board, Progress, Row
+from launch.status.progress import ProgressBoard, RunProgress, WorkerRow
 
 STATS = {"step": 12, "time_s": 9.0, "images": 99, "d_loss": 0.25, "g_loss": 1.5, "step_s": 0.5, "wait_s": 0.125}
 STATS |= {"sent_bytes": 3 << 20, "received_bytes": 1536, "predicted_sent_bytes": 2 << 20}
@@ -51,7 +51,7 @@ class StandInWorker:
 @pytest.fixture
 def run(tmp_path):
     workers = [StandInWorker(number, tmp_path / f"w{number}") for number in (0, 1)]
-    return SimpleNamespace(workers=workers, board=Board(RunFolder(tmp_path), workers, 60), path=tmp_path)
+    return SimpleNamespace(workers=workers, board=ProgressBoard(RunFolder(tmp_path), workers, 60), path=tmp_path)
 
 
 def measure(run, worker: int, name: str, value: float | None, step: int = 1) -> None:
@@ -59,12 +59,12 @@ def measure(run, worker: int, name: str, value: float | None, step: int = 1) -> 
         file.write(json.dumps({"step": step, "worker": worker, "metric": name, "value": value}) + "\n")
 
 
-def started(folder: Path, number: int = 0, code: int | None = None, resume: bool = False) -> Worker:
+def started(folder: Path, number: int = 0, code: int | None = None, resume: bool = False) -> WorkerProcess:
     """A worker of the run in `folder`, whose process 5 has ended with `code`, or goes on."""
     program, commands = Program("redis", "redis-server"), Commands(worker=("run",))
     (folder / f"w{number}").mkdir(exist_ok=True)
-    plan = Plan(config.load("smoke"), folder, program, resume=resume, commands=commands)
-    worker = Worker(plan, number, folder / f"w{number}")
+    plan = LocalPlan(config.load("smoke"), folder, program, resume=resume, commands=commands)
+    worker = WorkerProcess(plan, number, folder / f"w{number}")
     worker.process = SimpleNamespace(poll=lambda: code, pid=5)
     return worker
 
@@ -72,11 +72,11 @@ def started(folder: Path, number: int = 0, code: int | None = None, resume: bool
 # --- read values ----------------------------------------------------------------------------------
 
 
-def rates(row: Row) -> tuple[float | None, float | None]:
+def rates(row: WorkerRow) -> tuple[float | None, float | None]:
     return facts.rate(row.record, facts.RECENT), facts.rate(row.record)
 
 
-def distances(row: Row) -> list[str]:
+def distances(row: WorkerRow) -> list[str]:
     """The first, the last and the best distance, and the floor."""
     by_title = {
         column.title: column.show(row) for column in table.FINAL if column.needs == table.MEASURED + "fid_classifier"
@@ -146,7 +146,7 @@ def test_a_resumed_run_has_the_sums_of_the_whole_run(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"step": 4, "worker": 0, "metric": "fid64_classifier", "value": 8.0}\n')
     (tmp_path / "w0" / "log.txt").write_text("the last incarnation\n")
     worker = started(tmp_path, resume=True)
-    board = Board(RunFolder(tmp_path), [worker], 60)
+    board = ProgressBoard(RunFolder(tmp_path), [worker], 60)
     board.update()
     (row,) = board.rows
     assert (row.state, row.record.step, distances(row)) == ("starting", 50, ["8", "8", "8", "-"])
@@ -196,17 +196,17 @@ ROUNDS = ("round", "leader", "cohort", "answered", "late", "void_rounds", "swaps
 PREDICTED = ("predicted_sent_bytes", "predicted_received_bytes")
 
 
-def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None = None, **changes) -> Row:
+def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None = None, **changes) -> WorkerRow:
     """A row of eleven lines: 10 steps in 8 s over all, 9 steps in 3.6 s over the newest ten."""
     record = Record(worker)
     line = {key: value for key, value in (STATS | changes).items() if key not in without}
     for step, ago_s in ((2, 8.0), *((step, 0.4 * (12 - step)) for step in range(3, 12))):
         assert record.add({"step": step, "time_s": line["time_s"] - ago_s})
     assert record.add(line)
-    return Row(record, 60, Records({worker: record}, FIDS if measures is None else measures), "training")
+    return WorkerRow(record, 60, Records({worker: record}, FIDS if measures is None else measures), "training")
 
 
-def cells(row: Row, columns) -> list[tuple[str, str]]:
+def cells(row: WorkerRow, columns) -> list[tuple[str, str]]:
     return [(column.title, column.show(row)) for column in table.shown([row], columns)]
 
 
@@ -282,7 +282,7 @@ def test_the_bytes_beside_a_full_exchange(run):
     run.board.update()
     assert table.cost(run.board) == "all workers sent 1 kB; a full exchange takes 20 kB, 20 times as much"
     run.workers[0].write(step=2, sent_bytes=0, full_exchange_bytes=0)
-    assert table.cost(Board(RunFolder(run.path), run.workers, 60)) == ""
+    assert table.cost(ProgressBoard(RunFolder(run.path), run.workers, 60)) == ""
 
 
 def test_a_starting_worker_shows_what_it_does(run, monkeypatch):
@@ -365,7 +365,7 @@ ENDED = ((0, 5, "died"), (11, 60, "finished"))
 
 
 def test_numbers_stand_to_the_right_and_words_to_the_left():
-    rows = [Row(Record(n, [{"step": step}]), 60, Records(), state) for n, step, state in ENDED]
+    rows = [WorkerRow(Record(n, [{"step": step}]), 60, Records(), state) for n, step, state in ENDED]
     columns = [table.WORKER, table.STATE, table.STEP]
     assert table.aligned(rows, columns).splitlines() == [
         "worker  state      step",
@@ -410,7 +410,7 @@ def test_a_live_table_of_many_workers_fits_a_small_terminal(monkeypatch):
     monkeypatch.setenv("LINES", "24")
     rows = [row_of(worker, step=100 - worker) for worker in range(32)]
     rows[3].state = "died"
-    board = SimpleNamespace(rows=rows, progress=lambda: Progress(100_000, 200_000, 40_000.0, 40_000.0))
+    board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(100_000, 200_000, 40_000.0, 40_000.0))
     console = Console()
     with console.capture() as capture:
         console.print(table.LiveDisplay(board)._table())

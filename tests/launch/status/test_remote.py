@@ -16,7 +16,7 @@ from launch.output import Output
 from launch.status import commands as status
 from launch.status import remote as looking
 from peers.bus.redis.bus import RedisBus
-from peers.bus.redis.visitor import Visitor
+from peers.bus.redis.observer import RunObserver
 from peers.types import Lease
 from tests.support.run_folders import metric_lines, stats_line
 from tests.support.servers import free_port, redis_server
@@ -72,14 +72,14 @@ def test_the_state_of_each_worker(urls, file, capsys):
     for step, expected in ((5, "gone"), (10, "finished")):
         first.tell(step)
         first.bus.release()
-        assert looking.seen(config.load(file), Visitor("seen", urls).look())["workers"][0]["state"] == expected
+        assert looking.seen(config.load(file), RunObserver("seen", urls).look())["workers"][0]["state"] == expected
     first.bus.close()
 
 
 @pytest.mark.parametrize("run_key", [None, KEY])
 def test_a_request_to_stop_reaches_those_who_are_there(urls, run_key):
     there = [Present(urls[:2], number, run_key) for number in (0, 1)]
-    visitor = Visitor("seen", urls[:2], run_key=run_key)
+    visitor = RunObserver("seen", urls[:2], run_key=run_key)
     there[0].tell(3)
     assert not there[0].bus.is_asked_to_stop and visitor.look()[0].news["stats"]["step"] == 3
     assert visitor.ask_to_stop() == [0, 1]
@@ -93,7 +93,7 @@ def test_a_request_to_stop_reaches_those_who_are_there(urls, run_key):
     later.renew(lease, 20.0)
     assert not later.is_asked_to_stop
     # Somebody without the run's key sees no records, and asks in vain.
-    stranger = Visitor("seen", urls[:2], run_key=b"x" * 32 if run_key else KEY)
+    stranger = RunObserver("seen", urls[:2], run_key=b"x" * 32 if run_key else KEY)
     assert stranger.look()[0].lease is None and stranger.ask_to_stop() == []
     for closing in (later, visitor, stranger, *(one.bus for one in there)):
         closing.close()

@@ -14,7 +14,7 @@ from launch.__main__ import main
 from launch.dashboard.follower import Follower
 from launch.status import remote
 from launch.study import organiser, report, study_folder
-from launch.study.organiser import Overview, Progress
+from launch.study.organiser import ExperimentProgress, Overview
 from launch.study.relay_queue import SiteState
 from launch.study.submission import Submission
 from tests.degan.reports.test_study_page import rows_of
@@ -46,7 +46,7 @@ class Queue:
         fixed = {"study": "study-1", "seats": SEATS, "trainers": 3, "needed": 2, "settings": "", "submitted": 0}
         point = () if fold is None else (f"data.fold={fold}",)
         submission = Submission(number=number, name=name, kind=kind, point=point, expires=0, **fixed)
-        self.progress.append(Progress(submission, state, "", dict(zip(SEATS, answers, strict=True))))
+        self.progress.append(ExperimentProgress(submission, state, "", dict(zip(SEATS, answers, strict=True))))
 
     def looks(self, file, every_s=None, settings=None):
         yield self.studies[settings.name if settings else "lungs"].look()
@@ -61,9 +61,9 @@ def queue(tmp_path, monkeypatch):
         (organiser, "submissions"): lambda file: [one.submission for one in found.progress],
         (organiser, "overview"): lambda file: Overview(found.progress, frozenset(SEATS[:2]), found.why),
         (organiser, "settings_of"): lambda file, number: found.studies[f"lungs-{number:04d}"].settings,
-        (organiser, "inputs_of"): lambda file, number: study_folder.Inputs(),
+        (organiser, "inputs_of"): lambda file, number: study_folder.ExperimentInputs(),
         (organiser, "request_model"): lambda file, number: found.requested.append(number),
-        (study_folder, "as_leader"): lambda file: found.studies["lungs"].settings,
+        (study_folder, "organiser_settings"): lambda file: found.studies["lungs"].settings,
         (remote, "looks"): found.looks,
         (report, "_fetch_model"): lambda file, settings, code, folder: found.fetched.append(settings.name),
     }

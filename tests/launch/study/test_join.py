@@ -185,14 +185,14 @@ def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, sta
 def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, started, monkeypatch, capsys, step, code):
     monkeypatch.setattr(join.pages, "report", lambda *given: None)
     first = invitation.read(study.invite("berlin", "--code", "leader/train.py"))
-    assert first.inputs == study_folder.as_leader("study.yaml").security.inputs
+    assert first.inputs == study_folder.organiser_settings("study.yaml").security.inputs
     Path(f"run/w0/checkpoints/{step:06d}").mkdir(parents=True)
     stored = [f"security.study={first.study_identity}", f"security.inputs='{first.inputs}'"]
     Path("run/experiment.yaml").write_text(config.dump(config.load(study.file, stored)))
 
     Path("leader/helper.py").write_text("SIZE = 2\n")
     second = invitation.read(study.invite("hamburg", "--code", "leader/train.py"))
-    assert first.inputs != second.inputs == study_folder.as_leader("study.yaml").security.inputs
+    assert first.inputs != second.inputs == study_folder.organiser_settings("study.yaml").security.inputs
     capsys.readouterr()
     assert main(["join", "hamburg", "--code", "leader/train.py", "--out", "run"]) == code
     assert "--out" in capsys.readouterr().err

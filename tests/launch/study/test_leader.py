@@ -25,7 +25,7 @@ from degan.storage.runs import sites, verdict
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import Records
-from degan.storage.runs.sites import Site, SiteReport
+from degan.storage.runs.sites import SiteRecord, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
 from launch.__main__ import main
 from launch.dashboard.follower import Follower
@@ -259,7 +259,7 @@ def test_a_report_needs_the_relay_and_a_folder_of_its_own(make, capsys):  # noqa
 def test_the_table_has_a_custom_metric_with_its_direction():
     lower = Verdict(step=100, overall=Comparison(9, 12.5, 8.25, -6.0, -2.0, "hd95", "lower"), batches=5)
     report = SiteReport(step=100, took_part=100, verdict=lower)
-    table = study_table.of(sites.Study([Site(0, "a", "finished", 100, report)]), Records(), config.load("smoke"))
+    table = study_table.of(sites.Study([SiteRecord(0, "a", "finished", 100, report)]), Records(), config.load("smoke"))
     row = dict(zip(table.head, table.texts()[0], strict=True))
     assert (row["hd95 alone"], row["together"], row["difference"], row["verdict"]) == ("12.5", "8.25", "-4.25", "gain")
     assert "accuracy" not in table.markdown().lower() and "points" not in table.caption
@@ -269,7 +269,9 @@ def test_a_finished_site_shows_only_metrics_of_the_final_model():
     records = Records()
     for worker, step in enumerate((100, 50, 50)):
         records.add_metric({"step": step, "worker": worker, "metric": "accuracy", "value": 0.5})
-    study = sites.Study([Site(0, "a", "finished", 100), Site(1, "b", "finished", 100), Site(2, "c", "training", 60)])
+    study = sites.Study(
+        [SiteRecord(0, "a", "finished", 100), SiteRecord(1, "b", "finished", 100), SiteRecord(2, "c", "training", 60)]
+    )
     assert [row[-1] for row in study_table.of(study, records, config.load("smoke")).texts()] == ["50.0%", "-", "50.0%"]
 
 
@@ -277,8 +279,8 @@ def test_the_table_keeps_foreign_text_as_text(tmp_path):
     other = Verdict(step=100, overall=Comparison(10, 0.9, 0.8, -0.3, 0.1), batches=5)
     study = sites.Study(
         [
-            Site(0, "st_mary", "finished", 100, SiteReport(step=100, took_part=100, samples=1200, verdict=GAIN)),
-            Site(1, "=1+1|<b>", "finished", 100, SiteReport(step=100, took_part=3, verdict=other)),
+            SiteRecord(0, "st_mary", "finished", 100, SiteReport(step=100, took_part=100, samples=1200, verdict=GAIN)),
+            SiteRecord(1, "=1+1|<b>", "finished", 100, SiteReport(step=100, took_part=3, verdict=other)),
         ]
     )
     table = study_table.of(study, Records(), config.load("smoke"))

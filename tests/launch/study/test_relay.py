@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 import config
 from config import UsageError
 from degan.runtime.connect import visit_of
-from degan.runtime.needs import Needs
+from degan.runtime.requirements import Requirements
 from degan.settings.peers_wording import in_degans_words
 from launch.__main__ import main
 from launch.hosts import nodes
@@ -245,7 +245,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number, proc
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, capsys, is_stored):
     study.relay()
-    first, before = invite(study, "hamburg"), studies.as_leader("study.yaml")
+    first, before = invite(study, "hamburg"), studies.organiser_settings("study.yaml")
     if is_stored:
         Path("study.study", studies.INPUTS).unlink()
     Path("second.yaml").write_text(study.file.read_text().replace("three-sites", "second"))
@@ -257,7 +257,7 @@ def test_a_second_name_on_the_relay_leaves_the_first_as_it_is(study, stack, caps
         bus = bus_of(stack, invited)
         bus.mark_finished(invited.study.encode(), 60)
         assert bus.finished() == {0: invited.study.encode()}
-    assert main(["status", "study.yaml"]) == 0 and studies.as_leader("study.yaml") == before
+    assert main(["status", "study.yaml"]) == 0 and studies.organiser_settings("study.yaml") == before
     with pytest.raises(redis.exceptions.NoPermissionError):
         connected(stack, first).set("degan:second:1:finished", "")
 
@@ -270,7 +270,7 @@ def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
     invited = invite(study, "hamburg")
     access = access_of(invited)
     settings = config.build(config.parse(invited.settings))
-    visit = visit_of(settings, settings.peers[0], Needs(outbox_bytes=2**23), True, access, None, worker=0)
+    visit = visit_of(settings, settings.peers[0], Requirements(outbox_bytes=2**23), True, access, None, worker=0)
     client = make_client(settings.peers[0].partition("#")[0], access)
     with in_degans_words(is_site=True), pytest.raises(UnreachableError) as refusal:
         admit(client, visit)

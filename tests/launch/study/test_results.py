@@ -14,7 +14,7 @@ from degan.storage.runs import attendance, provenance, sites
 from degan.storage.runs.journal import Journal
 from degan.worker import site_report
 from launch.status import remote
-from peers.bus.redis.visitor import Sight
+from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
 from tests.support.studies import PLAIN, STEPS, Site, Study, figure, named_by
 
@@ -164,7 +164,7 @@ def test_a_live_site_counts_for_the_experiment_that_it_trains(study):
 
     def seen(incarnation):
         lease = Lease(0, incarnation, "host", 1, "", "training", step=3)
-        one = remote.seen(study.settings, [Sight(lease, news), *[Sight()] * 3])["workers"][0]
+        one = remote.seen(study.settings, [NodeStatus(lease, news), *[NodeStatus()] * 3])["workers"][0]
         return one["state"], one["metrics"]
 
     assert seen(news["incarnation"]) == ("other settings", {}) and seen("later") == ("training", {})

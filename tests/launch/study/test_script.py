@@ -70,10 +70,10 @@ def test_the_arguments_stay_with_the_study_until_an_invitation_names_others(stud
     assert main(["relay", "study.yaml", "--script", "train.py"]) == 0
     second = invitation.read(study.invite("berlin"))
     assert second.settings == first.settings and degan.settings.parse(first.settings)["script"]["arguments"] == ["0.5"]
-    assert study_folder.as_leader("study.yaml").script.arguments == ("0.5",)
+    assert study_folder.organiser_settings("study.yaml").script.arguments == ("0.5",)
 
     study.invite("berlin", "--out", "other", "--script", "train.py", "--", "1")
-    assert study_folder.as_leader("study.yaml").script.arguments == ("1",)
+    assert study_folder.organiser_settings("study.yaml").script.arguments == ("1",)
 
 
 def test_a_study_needs_its_number_of_rounds_and_hears_of_packages(study, capsys):

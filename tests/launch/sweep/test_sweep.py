@@ -192,7 +192,7 @@ def test_a_second_start_is_refused_and_leaves_the_first_alone(commands, tmp_path
         tmp_path / "sweep",
         "import sys; from tests.launch.sweep import test_sweep; test_sweep.live(*sys.argv[1:])",
     )
-    monkeypatch.setattr(lock, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(lock, "LOCK_RETRY_S", 0.0)
     early = make(commands, out, "seed=1,3,4")
     with subprocess.Popen([sys.executable, "-c", code, str(tmp_path / "local.py"), str(out)], cwd=ROOT) as first:
         wait_for(lambda: (out / "begun").exists() and "seed=3" in (out / "begun").read_text())

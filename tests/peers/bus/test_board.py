@@ -16,13 +16,13 @@ from peers.bus.redis.client import BLOCK_S, REPLY_BYTES
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.resp import Replies
 from peers.errors import BusError, UnreachableError
-from peers.types import Lease, Sought
+from peers.types import Lease, RoundQuery
 from tests.support.clocks import count_readings_only
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
 from tests.support.servers import redis_server
 
-ANY = Sought("a0", 0, None)
+ANY = RoundQuery("a0", 0, None)
 
 
 def entries(round, count=1):
@@ -47,16 +47,16 @@ def test_the_newest_round_in_the_range_is_found_again_and_again(open_buses):
         writer.post(round, entries(round, 3), kept=8)
     for _ in range(2):
         assert seen(reader) == (7, entries(7, 3))
-        assert seen(reader, Sought("a0", 2, 6)) == (4, entries(4, 3))
-        assert seen(reader, Sought("a0", 0, 0)) == (0, entries(0, 3))
-    assert seen(reader, Sought("another", 0, None)) is None
+        assert seen(reader, RoundQuery("a0", 2, 6)) == (4, entries(4, 3))
+        assert seen(reader, RoundQuery("a0", 0, 0)) == (0, entries(0, 3))
+    assert seen(reader, RoundQuery("another", 0, None)) is None
 
 
 def test_rounds_beside_the_range_show_whether_the_range_is_over(open_buses):
     writer, reader = open_buses(2)
     writer.post(5, entries(5), kept=2)
-    assert seen(reader, Sought("a0", 6, 8)) is None
-    assert seen(reader, Sought("a0", 2, 4)) == (5, None)
+    assert seen(reader, RoundQuery("a0", 6, 8)) is None
+    assert seen(reader, RoundQuery("a0", 2, 4)) == (5, None)
 
 
 def test_a_repeated_or_earlier_round_changes_nothing(open_buses):
@@ -65,15 +65,15 @@ def test_a_repeated_or_earlier_round_changes_nothing(open_buses):
     writer.post(2, [(b"other", b"other")], kept=4)
     writer.post(1, entries(1), kept=4)
     assert seen(reader) == (2, entries(2))
-    assert seen(reader, Sought("a0", 1, 1)) == (2, None)
+    assert seen(reader, RoundQuery("a0", 1, 1)) == (2, None)
 
 
 def test_only_the_last_rounds_are_kept(open_buses):
     writer, reader = open_buses(2)
     for round in range(1, 8):
         writer.post(round, entries(round, 2), kept=3)
-    assert seen(reader, Sought("a0", 1, 4)) == (5, None)
-    assert seen(reader, Sought("a0", 1, 5)) == (5, entries(5, 2))
+    assert seen(reader, RoundQuery("a0", 1, 4)) == (5, None)
+    assert seen(reader, RoundQuery("a0", 1, 5)) == (5, entries(5, 2))
 
 
 def test_a_look_waits_for_a_round(open_buses):
@@ -83,7 +83,7 @@ def test_a_look_waits_for_a_round(open_buses):
 
     def wait():
         waiting.set()
-        return seen(reader, Sought("a0", 2, 2), 10)
+        return seen(reader, RoundQuery("a0", 2, 2), 10)
 
     def write():
         assert waiting.wait(5)
@@ -95,19 +95,19 @@ def test_a_look_waits_for_a_round(open_buses):
 def test_a_look_at_several_boards_gives_those_that_have_something(open_buses):
     first, second, reader = open_buses(3)
     second.post(3, entries(3), kept=2)
-    found = reader.look({0: Sought("a0", 0, None), 1: Sought("a1", 0, None)}, 5.0)
+    found = reader.look({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0)
     assert {peer: posted.round for peer, posted in found.items()} == {1: 3}
     first.post(1, entries(1), kept=2)
-    assert reader.look({0: Sought("a0", 0, None), 1: Sought("a1", 0, None)}, 5.0).keys() == {0, 1}
+    assert reader.look({0: RoundQuery("a0", 0, None), 1: RoundQuery("a1", 0, None)}, 5.0).keys() == {0, 1}
 
 
 def test_an_expected_round_is_found_by_the_next_look(open_buses):
     writer, reader = open_buses(2)
     writer.post(1, entries(1), kept=2)
     for posted, sought, found in ((2, 2, 2), (3, 3, 3), (4, 5, None), (6, 3, 3)):
-        reader.expect({0: Sought("a0", posted, posted)})
+        reader.expect({0: RoundQuery("a0", posted, posted)})
         writer.post(posted, entries(posted), kept=9)
-        assert seen(reader, Sought("a0", sought, sought)) == (found and (found, entries(found)))
+        assert seen(reader, RoundQuery("a0", sought, sought)) == (found and (found, entries(found)))
 
 
 def test_an_expected_round_is_on_its_way_before_the_look(redis_url):
@@ -118,22 +118,22 @@ def test_an_expected_round_is_on_its_way_before_the_look(redis_url):
         return client.info("commandstats").get("cmdstat_xread", {"calls": 0})["calls"]
 
     for round in range(1, 4):
-        before, sought = asked(), Sought("a0", round, round)
+        before, sought = asked(), RoundQuery("a0", round, round)
         reader.expect({0: sought})
         writer.post(round, entries(round), kept=2)
         assert seen(reader, sought) == (round, entries(round)) and asked() == before + 1
     # It comes after the time of the question.
-    reader.expect({0: Sought("a0", 4, 4)})
+    reader.expect({0: RoundQuery("a0", 4, 4)})
     time.sleep(BLOCK_S + 0.2)
     writer.post(4, entries(4), kept=2)
-    assert seen(reader, Sought("a0", 4, 4)) == (4, entries(4))
+    assert seen(reader, RoundQuery("a0", 4, 4)) == (4, entries(4))
     # Somebody ends all connections meanwhile.
-    reader.expect({0: Sought("a0", 5, 5)})
+    reader.expect({0: RoundQuery("a0", 5, 5)})
     client.client_kill_filter(_type="normal", skipme=True)
     writer.post(5, entries(5), kept=2)
     with pytest.raises(BusError):
-        seen(reader, Sought("a0", 5, 5))
-    assert seen(reader, Sought("a0", 5, 5)) == (5, entries(5))
+        seen(reader, RoundQuery("a0", 5, 5))
+    assert seen(reader, RoundQuery("a0", 5, 5)) == (5, entries(5))
     writer.close()
     reader.close()
 
@@ -144,7 +144,7 @@ def test_a_round_over_a_slow_wire_is_read_to_its_end_or_in_several_looks(redis_u
     writer.post(1, entries(1, 9), kept=2)
     read = Replies.read
     monkeypatch.setattr(Replies, "read", lambda replies: time.sleep(0.03) or read(replies))
-    sought = Sought("a0", 1, 1)
+    sought = RoundQuery("a0", 1, 1)
     # Two entries come in an answer. The last states of a peer that is gone depend on this.
     assert seen(reader, sought, 0.01) == (1, entries(1, 9))
     before, looks = reader.received_bytes, 1
@@ -163,7 +163,7 @@ def test_a_round_that_came_in_part_is_not_read_twice(open_buses):
         bus.configure(100, 200_000)
     first.post(1, [(b"h", bytes(200_000))], kept=2)
     second.post(1, [(b"h", bytes(200_000))] * 10, kept=2)
-    sought, found = {0: Sought("a0", 1, 1), 1: Sought("a1", 1, 1)}, {}
+    sought, found = {0: RoundQuery("a0", 1, 1), 1: RoundQuery("a1", 1, 1)}, {}
     while sought:
         found |= reader.look(sought, 10.0)
         sought = {peer: one for peer, one in sought.items() if peer not in found}
@@ -181,7 +181,7 @@ def test_boards_have_names(open_buses):
     writer, reader = open_buses(2)
     writer.post(4, entries(4), kept=2, board="1")
     assert seen(reader) is None
-    assert seen(reader, Sought("a0", 0, None, "1")) == (4, entries(4))
+    assert seen(reader, RoundQuery("a0", 0, None, "1")) == (4, entries(4))
 
 
 def test_a_large_round_comes_whole(open_buses):
@@ -190,7 +190,7 @@ def test_a_large_round_comes_whole(open_buses):
         bus.configure(100, 50_000)
     payloads = [bytes([k]) * 50_000 for k in range(20)]
     writer.post(1, ((b"h", payload) for payload in payloads), kept=2)
-    (found,) = reader.look({0: Sought("a0", 1, 1)}, 5.0).values()
+    (found,) = reader.look({0: RoundQuery("a0", 1, 1)}, 5.0).values()
     assert [bytes(entry.payload) for entry in found.entries] == payloads
     assert reader.received_bytes >= 1_000_000 <= writer.sent_bytes
 
@@ -203,7 +203,7 @@ def test_a_small_round_comes_in_one_answer(redis_url, monkeypatch):
     reader.configure(100, 100)
     assert seen(reader) is None, "now there is a connection"
     for round in (1, 2):
-        sought = Sought("a0", round, round)
+        sought = RoundQuery("a0", round, round)
         reader.expect({0: sought})
         writer.post(round, entries(round, 3), kept=2)
         answers.clear()
@@ -243,14 +243,14 @@ def test_a_whole_round_is_fetched_by_several_threads_while_another_one_looks(ope
     payloads = [bytes([k]) * 30_000 for k in range(40)]
     for round in (3, 5):
         writer.post(round, ((b"h", payload) for payload in payloads), kept=9, board="large")
-    exact, newest = Sought("a0", 3, 3, "large"), Sought("a0", 0, None, "large")
+    exact, newest = RoundQuery("a0", 3, 3, "large"), RoundQuery("a0", 0, None, "large")
 
     def fetch(sought):
         found = reader.fetch(0, sought, 2_000_000)
         return found.round, [bytes(entry.payload) for entry in found.entries]
 
     def look():
-        return seen(reader, Sought("a0", 1, 1), 10.0)
+        return seen(reader, RoundQuery("a0", 1, 1), 10.0)
 
     def post():
         writer.post(1, entries(1), kept=2)
@@ -266,8 +266,8 @@ def test_a_fetch_does_not_wait_and_gives_nothing_for_another_round(open_buses):
     writer.post(4, entries(4, 2), kept=2)
     assert shown(reader.fetch(0, ANY, 1000)) == (4, entries(4, 2))
     for low, high in ((0, 3), (5, None), (5, 9)):
-        assert reader.fetch(0, Sought("a0", low, high), 1000) is None
-    assert reader.fetch(0, Sought("another", 0, None), 1000) is None
+        assert reader.fetch(0, RoundQuery("a0", low, high), 1000) is None
+    assert reader.fetch(0, RoundQuery("another", 0, None), 1000) is None
     writer.post(5, [], kept=2)
     assert shown(reader.fetch(0, ANY, 1000)) == (5, [])
 
@@ -295,7 +295,7 @@ def test_a_question_for_a_round_that_is_still_written_costs_no_payload(monkeypat
         # The server may have the last bytes still before it.
         writer.put_state({"hello": b""})
         before = client.info("stats")["total_net_output_bytes"]
-        assert reader.fetch(0, Sought("a0", 2, 2), 1_000_000) is None
+        assert reader.fetch(0, RoundQuery("a0", 2, 2), 1_000_000) is None
         assert client.info("stats")["total_net_output_bytes"] - before < 20_000
         writer.close()
         reader.close()
@@ -352,10 +352,10 @@ def test_a_board_that_is_cleared_is_gone_and_can_begin_anew(open_buses):
     for board in ("", "1"):
         writer.post(7, entries(7), kept=2, board=board)
     writer.clear("1")
-    assert reader.fetch(0, Sought("a0", 0, None, "1"), 1000) is None
+    assert reader.fetch(0, RoundQuery("a0", 0, None, "1"), 1000) is None
     assert shown(reader.fetch(0, ANY, 1000)) == (7, entries(7))
     writer.post(1, entries(1), kept=2, board="1")
-    assert shown(reader.fetch(0, Sought("a0", 0, None, "1"), 1000)) == (1, entries(1))
+    assert shown(reader.fetch(0, RoundQuery("a0", 0, None, "1"), 1000)) == (1, entries(1))
 
 
 def test_a_new_incarnation_has_boards_of_its_own(open_buses):
@@ -363,7 +363,7 @@ def test_a_new_incarnation_has_boards_of_its_own(open_buses):
     writer.post(9, entries(9), kept=2)
     reborn, _ = open_buses(2, incarnation="b")
     reborn.post(1, entries(1), kept=2)
-    assert seen(reader, Sought("b0", 0, None)) == (1, entries(1))
+    assert seen(reader, RoundQuery("b0", 0, None)) == (1, entries(1))
     assert seen(reader) == (9, entries(9))
 
 
@@ -419,7 +419,7 @@ def test_any_order_of_posts_retries_trims_and_restarts_gives_the_newest_whole_ro
             all_said[round] = said
         if how == "twice":
             writer.post(round, said, kept)
-        found = seen(reader, Sought(f"{incarnation}0", low, low + span))
+        found = seen(reader, RoundQuery(f"{incarnation}0", low, low + span))
         fitting = [number for number in model if low <= number <= low + span]
         is_none = found is None or found[0] > low + span and found[1] is None
         if fitting and (doubtful is None or max(fitting) > doubtful):
@@ -437,9 +437,9 @@ def test_an_entry_that_no_worker_of_the_run_wrote_leaves_its_round_out(redis_url
     key = Keys("foreign").board(0, "a0")
     client.xadd(key, {"h": b"h", "s": bytes(16), "d": b"false"}, id="2-1")
     client.xadd(key, {"h": b"", "s": bytes(16), "d": b""}, id=f"2-{(1 << 15) + 2}")
-    assert seen(reader, Sought("a0", 2, 2)) is None
+    assert seen(reader, RoundQuery("a0", 2, 2)) is None
     assert reader.refused() == {"mac": 2}
-    assert seen(reader, Sought("a0", 0, 1)) == (1, entries(1, 2))
+    assert seen(reader, RoundQuery("a0", 0, 1)) == (1, entries(1, 2))
     client.close()
     for bus in buses:
         bus.close()
@@ -451,8 +451,8 @@ def test_a_round_that_has_lost_an_entry_is_none(redis_url):
         writer.post(round, entries(round, 3), kept=4)
     with redis.Redis.from_url(redis_url) as client:
         client.xdel(Keys("lost").board(0, "a0"), "2-1")
-    assert seen(reader, Sought("a0", 2, 2)) is None
-    assert seen(reader, Sought("a0", 1, 1)) == (1, entries(1, 3))
+    assert seen(reader, RoundQuery("a0", 2, 2)) is None
+    assert seen(reader, RoundQuery("a0", 1, 1)) == (1, entries(1, 3))
     for bus in (writer, reader):
         bus.close()
 
@@ -466,9 +466,9 @@ def test_an_id_that_no_worker_writes_is_refused_and_the_other_boards_are_read(re
     with redis.Redis.from_url(redis_url) as client:
         client.xadd(Keys(run).board(0, "a0"), {"h": b"h", "d": b"d"}, id=item_id)
     reader = buses[2]
-    assert reader.look({0: Sought("a0", 3, None), 1: Sought("a1", 3, None)}, 5.0).keys() == {1}
+    assert reader.look({0: RoundQuery("a0", 3, None), 1: RoundQuery("a1", 3, None)}, 5.0).keys() == {1}
     assert reader.refused() == {"malformed": 1}
-    assert seen(reader, Sought("a0", 2, 2)) == (2, entries(2))
+    assert seen(reader, RoundQuery("a0", 2, 2)) == (2, entries(2))
     for bus in buses:
         bus.close()
 
@@ -485,13 +485,13 @@ def test_a_round_larger_than_any_state_is_refused_and_not_kept(redis_url, count,
     with redis.Redis.from_url(redis_url) as client:
         if not is_complete:
             client.xdel(Keys(run).board(0, "a0"), f"2-{(1 << 15) + count}")
-        assert seen(reader, Sought("a0", 1, 1)) == (1, [(b"h", bytes(10_000))] * 3)
+        assert seen(reader, RoundQuery("a0", 1, 1)) == (1, [(b"h", bytes(10_000))] * 3)
         before = reader.received_bytes
-        assert seen(reader, Sought("a0", 2, 2)) == (2, [])
+        assert seen(reader, RoundQuery("a0", 2, 2)) == (2, [])
         assert reader.refused() == {"oversized": 1}
         assert reader.received_bytes - before <= size + 120
         writer.post(3, entries(3), kept=9)
-        assert seen(reader, Sought("a0", 3, None)) == (3, entries(3))
+        assert seen(reader, RoundQuery("a0", 3, None)) == (3, entries(3))
     for bus in (writer, reader):
         bus.close()
 

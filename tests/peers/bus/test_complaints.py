@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from redis.connection import DefaultParser
 
-from peers.bus.redis.complaints import MOST_CHARACTERS, cause_of, explained, quote
+from peers.bus.redis.diagnosis import MOST_CHARACTERS, cause_of, explained, quote
 from peers.bus.redis.tls import Access
 from tests.support.servers import redis_server
 

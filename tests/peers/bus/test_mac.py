@@ -14,7 +14,7 @@ from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.mac import KEY_BYTES, MARK, Macs
 from peers.errors import DisagreementError, MessageError
 from peers.options import Options
-from peers.session.meet import Rendezvous
+from peers.session.rendezvous import Rendezvous
 from tests.peers.bus.test_bus import lease, read
 from tests.support.fleets import in_threads
 

@@ -9,7 +9,7 @@ from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
-from peers.bus.redis.client import Reader
+from peers.bus.redis.client import OutboxReader
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.resp import ReplyError
 from peers.errors import BusError
@@ -72,7 +72,7 @@ def reading(monkeypatch):
 
     def new(links, client, macs=None, after=0):
         monkeypatch.setattr("peers.bus.redis.client.open_link", lambda *some: links.pop(0))
-        reader = Reader(client, "host:1", BusyTimer(), macs or authenticator())
+        reader = OutboxReader(client, "host:1", BusyTimer(), macs or authenticator())
         reader.follow(1, "a1", after, OUT, DIRECT)
         return reader
 

@@ -13,7 +13,7 @@ from degan.training.codecs import torch_cast
 from peers.codecs.checksum import checksum
 from peers.codecs.exact import RAW_BYTES
 from peers.codecs.feedback import ErrorFeedback
-from peers.codecs.register import CODECS, build
+from peers.codecs.registry import CODECS, build
 from peers.errors import MessageError
 from peers.types import Slice
 

@@ -10,7 +10,7 @@ import pytest
 from degan.training.codecs import torch_cast
 from peers.codecs.feedback import ErrorFeedback
 from peers.codecs.half import numpy_cast
-from peers.codecs.register import build
+from peers.codecs.registry import build
 from peers.types import Slice
 
 LARGEST = np.finfo(np.float32).max

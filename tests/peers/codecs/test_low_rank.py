@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from peers.codecs.base import Codec
 from peers.codecs.feedback import ErrorFeedback
 from peers.codecs.low_rank import PIECE_VALUES, RANKS, LowRank
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.types import Slice
 
 SHAPES = [(40, 30), (40,), (12, 6, 4, 4), (), (1, 50), (300, 2), (7, 5)]

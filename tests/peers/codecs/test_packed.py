@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.codecs.packed import LEVEL, PackedInt8, pack
-from peers.codecs.register import build
+from peers.codecs.registry import build
 from peers.doctor.goodput import packing_pays_below
 from peers.errors import MessageError
 from peers.exchange.layout import ExchangeLayout

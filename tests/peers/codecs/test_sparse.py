@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peers.codecs.feedback import ErrorFeedback
-from peers.codecs.register import CODECS, build
+from peers.codecs.registry import CODECS, build
 from peers.codecs.sparse import Sparse
 from peers.errors import MessageError
 from peers.types import Slice

@@ -12,7 +12,7 @@ from launch.local.servers import find
 from peers.bus.redis.client import connect, connect_all, disconnect
 from peers.doctor.checkup import admit, look
 from peers.doctor.findings import FAIL
-from peers.doctor.node import Visit
+from peers.doctor.node import NodeRequirements
 from peers.errors import UnreachableError
 from tests.support import servers
 from tests.support.checkups import LEASE_S, closed_port, http, listener, nonsense, silence
@@ -22,8 +22,8 @@ from tests.support.unfit import KINDS, greeter
 NEEDED_BYTES = 8 * 2**20
 
 
-def visit_of(url: str, is_own: bool = True) -> Visit:
-    return Visit(url, "r", (0,), is_own, NEEDED_BYTES, 1000, LEASE_S, 5.0, lambda lease: False)
+def visit_of(url: str, is_own: bool = True) -> NodeRequirements:
+    return NodeRequirements(url, "r", (0,), is_own, NEEDED_BYTES, 1000, LEASE_S, 5.0, lambda lease: False)
 
 
 def start(url: str, is_own: bool = True, timeout_s: float = 60.0) -> list[str]:

@@ -12,7 +12,7 @@ import redis
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.bus.redis.complaints import cause_of
+from peers.bus.redis.diagnosis import cause_of
 from peers.bus.redis.tls import Access
 from peers.doctor import checks, goodput, traces
 from peers.doctor.checkup import CHECKS, unreachable

@@ -12,7 +12,7 @@ from peers.errors import LeaseExpiredError, PeersError, StalledError
 from peers.exchange.bound import Bound
 from peers.options import Options
 from peers.session.roster import Roster
-from peers.types import Company
+from peers.types import MembershipView
 from peers.vectors.graph import build
 from tests.support.fleets import in_threads
 
@@ -217,38 +217,38 @@ def test_nobody_leads_by_more_than_slack_plus_one(workers, slack, speeds, seed):
 
 def test_a_worker_is_isolated_when_its_last_peer_is_lost_and_not_when_the_last_one_left():
     bound, roster, _ = begin(2)
-    assert roster.company(100) == Company((1, 2), (), False)
+    assert roster.company(100) == MembershipView((1, 2), (), False)
     roster.drop(1, "gone")
-    assert roster.company(100) == Company((2,), (1,), False) and not roster.company(100).is_isolated
+    assert roster.company(100) == MembershipView((2,), (1,), False) and not roster.company(100).is_isolated
     roster.drop(2, "gone")
-    assert roster.company(100) == Company((), (1, 2), False) and roster.company(100).is_isolated
+    assert roster.company(100) == MembershipView((), (1, 2), False) and roster.company(100).is_isolated
     roster.admit(2, 7)
-    assert roster.company(100) == Company((2,), (1,), False)
+    assert roster.company(100) == MembershipView((2,), (1,), False)
     roster.leave(2, 4)
     # Worker 1 was lost and worker 2 was stopped before the end: nobody is left to train with.
-    assert roster.company(100) == Company((), (1,), False) and roster.company(100).is_isolated
+    assert roster.company(100) == MembershipView((), (1,), False) and roster.company(100).is_isolated
 
 
 def test_peers_that_said_goodbye_or_finished_leave_nobody_isolated():
     bound, roster, _ = begin(2)
     roster.leave(1, 4)
     roster.leave(2, 4)
-    assert roster.company(100) == Company((), (), False) and not roster.company(100).is_isolated
+    assert roster.company(100) == MembershipView((), (), False) and not roster.company(100).is_isolated
     bound, roster, _ = begin(2)
     roster.drop(1, "gone")
     roster.leave(2, 100)
-    assert roster.company(100) == Company((), (1,), True) and not roster.company(100).is_isolated
+    assert roster.company(100) == MembershipView((), (1,), True) and not roster.company(100).is_isolated
     assert roster.company(101).is_isolated
     # The goodbye of a peer may be read after its lease has expired.
     roster.leave(1, 4)
-    assert roster.company(101) == Company((), (), False)
+    assert roster.company(101) == MembershipView((), (), False)
 
 
 def test_a_peer_that_never_came_is_not_lost():
     roster = Roster((1, 2), Options())
     roster.admit(1, 0)
     roster.drop(2, "gone")
-    assert roster.company(9) == Company((1,), (), False)
+    assert roster.company(9) == MembershipView((1,), (), False)
 
 
 # --- minorities and replays -------------------------------------------------------------------------

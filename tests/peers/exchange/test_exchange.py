@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.exchange.options import Options
 from peers.vectors.partition import Schedule
 from tests.support.fleets import Fleet, integers, make_layout, memory_buses, redis_buses

@@ -10,9 +10,9 @@ from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.exchange.parameters import ParameterRule
 from peers.options import Options
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.session.roster import Roster
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 from tests.support.fleets import contribution, make_layout
@@ -98,10 +98,10 @@ def test_a_malformed_message_is_an_offence_and_a_damaged_one_is_none(monkeypatch
     refused, roster = [], Roster([1], Options())
     feed = Feed(layout, inbox := Inbox(0, roster, Bound(roster, 0), refused=lambda *who: refused.append(who)))
     ((header, payload),) = encode_vector(layout, "part", 1, WHOLE, ONES)
-    feed(Entry(1, "a", 1, True, header, bytes(payload)[:-1] + b"\x01"))
+    feed(StreamEntry(1, "a", 1, True, header, bytes(payload)[:-1] + b"\x01"))
     assert inbox.counts() == {"checksum": 1} and not refused
     ((header, payload),) = encode_vector(make_layout(SIZE + 1), "part", 1, Slice(0, SIZE + 1), np.ones(SIZE + 1, "f4"))
-    feed(Entry(1, "a", 2, True, header, bytes(payload)))
+    feed(StreamEntry(1, "a", 2, True, header, bytes(payload)))
     assert refused == [(1, "a")]
 
 

@@ -8,7 +8,7 @@ from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.session.roster import Roster
-from peers.types import Entry
+from peers.types import StreamEntry
 from peers.wire.encode import encode_fields
 from tests.support.feeds import Feed
 from tests.support.fleets import in_threads, make_layout
@@ -87,7 +87,7 @@ def test_a_replay_ends_with_the_newest_entry_of_then():
     inbox.replay({1: 5})
     for number, is_replaying in ((4, True), (5, False)):
         ((header, payload),) = encode_fields(layout, "goodbye", 0, {})
-        Feed(layout, inbox)(Entry(1, "a", number, True, header, payload))
+        Feed(layout, inbox)(StreamEntry(1, "a", number, True, header, payload))
         assert bound.is_replaying == is_replaying
     inbox.replay({1: 0})
     assert not bound.is_replaying, "a peer without entries has nothing to read"

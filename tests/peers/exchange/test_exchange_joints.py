@@ -10,14 +10,14 @@ import pytest
 import config
 from degan.runtime.on_all.exchange_options import keep_rounds, layout_of, least_rounds, options_of
 from peers.bus.busy import BusyTimer
-from peers.codecs.register import build
+from peers.codecs.registry import build
 from peers.exchange.auto import AutoParts
 from peers.exchange.bound import Bound
 from peers.exchange.exchange import furthest_lead, make_rule
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.session.roster import Roster
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.wire.encode import encode_vector
@@ -68,7 +68,7 @@ def test_a_clock_that_moves_has_its_contribution_and_its_proposal():
     feed, part = Feed(layout, inbox), layout.schedule.slice(1)
     entries = encode_vector(layout, "part", 1, part, np.ones(part.size, np.float32), extras={"w": 4.0})
     for number, (header, payload) in enumerate(entries, start=1):
-        feed(Entry(1, "a", number, True, header, bytes(payload)))
+        feed(StreamEntry(1, "a", number, True, header, bytes(payload)))
     assert seen == [(1, 1, [(1, 1)], [(1, 1, 4.0)])]
 
 
@@ -78,7 +78,7 @@ def test_the_number_of_the_last_entry_goes_with_a_contribution():
     inbox = Inbox(0, roster, Bound(roster, 0))
     roster.admit(1, 4, "a")
     ((header, payload),) = encode_vector(layout, "part", 5, Slice(0, SIZE), np.ones(SIZE, np.float32))
-    Feed(layout, inbox)(Entry(1, "a", 17, True, header, bytes(payload)))
+    Feed(layout, inbox)(StreamEntry(1, "a", 17, True, header, bytes(payload)))
     (item,) = inbox.take("part", 5)
     assert (item.sender, item.incarnation, item.round, item.last_sequence) == (1, "a", 5, 17)
     assert item.norm == SIZE**0.5 and not item.is_whole

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from peers.exchange.gradients import BLOCK_VALUES, GradientRule, sum_in_order
-from peers.session.meet import Start
+from peers.session.rendezvous import Start
 from peers.types import Slice
 from tests.support.fleets import contribution, in_threads, integers, make_layout
 from tests.support.lockstep import Lockstep, close, rules

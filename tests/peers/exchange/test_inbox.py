@@ -11,7 +11,7 @@ from peers.exchange.window import GradientWindow
 from peers.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
-from peers.types import Entry, Received, Slice
+from peers.types import PeerMessage, Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 from tests.support.fleets import contribution, in_threads, make_layout
@@ -58,10 +58,10 @@ def test_a_late_peer_is_logged_once_whenever_its_admission_arrives(position):
     roster = Roster((1, 2), Options(), lines.append)
     inbox = Inbox(0, roster, Bound(roster, 0, None, 0))
     messages = [
-        Received("hello", 2, "late", round, fields={"is_joining": is_joining, "is_replaying": False})
+        PeerMessage("hello", 2, "late", round, fields={"is_joining": is_joining, "is_replaying": False})
         for round, is_joining in ((0, True), (7, False))
     ]
-    messages.insert(position, Received("admit", 1, "helper", 7, fields={"worker": 2, "incarnation": "late"}))
+    messages.insert(position, PeerMessage("admit", 1, "helper", 7, fields={"worker": 2, "incarnation": "late"}))
 
     for message in messages:
         inbox.feed(message)
@@ -109,7 +109,7 @@ class Box:
         for header, payload in pairs:
             key = (sender, incarnation, is_direct)
             self.sequence[key] = self.sequence.get(key, 0) + 1 + skip
-            self.feed(Entry(sender, incarnation, self.sequence[key], not skip, header, bytes(payload), is_direct))
+            self.feed(StreamEntry(sender, incarnation, self.sequence[key], not skip, header, bytes(payload), is_direct))
 
     def taken(self):
         return [(item.sender, item.round) for item in self.inbox.take("part", 10**6)]

@@ -16,7 +16,7 @@ from peers.exchange.options import Options
 from peers.types import Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from tests.support.fleets import make_layout, term
 from tests.support.leaves import plain
 from tests.support.memory_bus import MemoryHub
@@ -161,7 +161,7 @@ def made_by(monkeypatch, **some: Any) -> tuple[str, dict[str, Any]]:
     return type(rule).__name__, rule.named | {"is_alike": is_alike, "arguments": rule.arguments}
 
 
-def decides_alike(screen: Screen, lines: list[str]) -> bool:
+def decides_alike(screen: UpdateFilter, lines: list[str]) -> bool:
     """Whether a refused message, which only we may have seen, bans nobody.
 
     The screen is that of worker 1, with a gate of 6 medians and a ban after 4 offences.

@@ -7,8 +7,8 @@ import threading
 import numpy as np
 import pytest
 
-from peers.codecs.register import build
-from peers.neighbours.parcels import Order, Parcels
+from peers.codecs.registry import build
+from peers.neighbours.parcels import Parcels, ParcelVersion
 from tests.support.memory_bus import MemoryHub
 
 SIZES = {"model": {"weights": 3000, "statistics": 0}}
@@ -25,7 +25,7 @@ class Side:
 
     def read(self, version: int):
         """The vectors of a version of the other worker."""
-        order = Order(1 - self.bus.worker, "model", f"life{1 - self.bus.worker}", version)
+        order = ParcelVersion(1 - self.bus.worker, "model", f"life{1 - self.bus.worker}", version)
         self.touched.clear()
         self.parcels.order([order, order])
         assert self.touched.wait(10) and not self.parcels.is_waiting()

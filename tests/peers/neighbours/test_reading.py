@@ -9,12 +9,12 @@ import pytest
 
 from peers.errors import BusError
 from peers.neighbours.options import Options
+from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
-from peers.neighbours.sides import Reachability
 from peers.neighbours.states import States
 from peers.session.decode import Decoder
 from peers.session.roster import Roster
-from peers.types import Entry, Posted, Slice, Sought
+from peers.types import PostedRound, RoundQuery, Slice, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.averages import SIZE, layout
@@ -31,7 +31,7 @@ class Reading:
         self.states = States(0, self.roster, options, 4, lambda *who: self.refused.append(who))
         self.admit("a")
         self.states.seek(1, (1,))
-        self.posted: dict[int, Posted] = {}
+        self.posted: dict[int, PostedRound] = {}
         bus = {"look": lambda sought, timeout_s: self.posted, "leases": lambda server, peers: {}, **bus}
         door, lease = SimpleNamespace(servers=((1,),), **bus), SimpleNamespace(heard=[1, 1], hear=list)
         decoder = Decoder(layout(), BufferPool())
@@ -41,7 +41,7 @@ class Reading:
     def admit(self, incarnation: str) -> None:
         self.roster.admit(1, 0, incarnation, clock=-1)
 
-    def read(self, posted: Posted) -> None:
+    def read(self, posted: PostedRound) -> None:
         """One turn in which the board has this round."""
         self.posted = {1: posted}
         assert self.reader.serve(0.0)
@@ -52,7 +52,7 @@ def test_a_state_that_is_damaged_on_its_way_again_is_counted_and_no_offence():
     ((header, payload),) = encode_vector(layout(), "model", 1, Slice(0, SIZE), np.ones(SIZE, np.float32))
     broken = bytearray(payload)
     broken[3] ^= 1
-    posted = Posted(1, [Entry(1, "a", 1, True, bytes(header), bytes(broken))])
+    posted = PostedRound(1, [StreamEntry(1, "a", 1, True, bytes(header), bytes(broken))])
     reading.read(posted)
     assert reading.states.counts() == {"damaged": 1} and reading.states.missing() == [1], "it is looked at again"
     reading.read(posted)
@@ -60,10 +60,10 @@ def test_a_state_that_is_damaged_on_its_way_again_is_counted_and_no_offence():
     assert reading.states.missing() == [] and reading.states.take_states() == {}
 
 
-def state(round: int) -> Posted:
+def state(round: int) -> PostedRound:
     """That of worker 1, which consists of its round."""
     ((header, payload),) = encode_vector(layout(), "model", round, Slice(0, SIZE), np.full(SIZE, round, np.float32))
-    return Posted(round, [Entry(1, "a", 1, True, bytes(header), bytes(payload))])
+    return PostedRound(round, [StreamEntry(1, "a", 1, True, bytes(header), bytes(payload))])
 
 
 def test_the_next_state_is_read_before_this_round_is_over_and_counts_after_it():
@@ -73,7 +73,7 @@ def test_the_next_state_is_read_before_this_round_is_over_and_counts_after_it():
     states.seek(1, (1,), (1,))
     reading.read(state(1))
     for round in (1, 2, 3):
-        assert states.missing() == [] and states.sought((1,), 0.0) == {1: Sought("a", round + 1, round + 1)}
+        assert states.missing() == [] and states.sought((1,), 0.0) == {1: RoundQuery("a", round + 1, round + 1)}
         reading.read(state(round + 1))
         assert states.sought((1,), 0.0) == {}, "one round is read ahead, and no more"
         (found,) = states.take_states().values()
@@ -103,12 +103,12 @@ def test_a_board_that_has_only_later_rounds_counts_in_the_round_that_needs_it():
     states = reading.states
     states.seek(1, (1,), (1,))
     reading.read(state(1))
-    reading.read(Posted(9, None))
+    reading.read(PostedRound(9, None))
     assert states.sought((1,), 0.0) == {} and len(states.take_states()) == 1
     states.seek(2, (1,), (1,))
-    assert states.sought((1,), 0.0) == {1: Sought("a", 2, 2)}
-    reading.read(Posted(9, None))
-    assert states.is_behind and states.sought((1,), 0.0) == {1: Sought("a", 2, None)}
+    assert states.sought((1,), 0.0) == {1: RoundQuery("a", 2, 2)}
+    reading.read(PostedRound(9, None))
+    assert states.is_behind and states.sought((1,), 0.0) == {1: RoundQuery("a", 2, None)}
 
 
 def test_a_server_that_is_silent_is_not_asked_for_a_goodbye():
@@ -124,7 +124,7 @@ def test_a_server_that_is_silent_is_not_asked_for_a_goodbye():
 @pytest.mark.parametrize("is_direct", [False, True])
 def test_the_goodbye_is_on_the_board_that_the_neighbour_has_for_this_worker(is_direct):
     ((header, payload),) = encode_fields(layout(), "goodbye", 1, {})
-    posted = Posted(1, [Entry(1, "a", 1, True, bytes(header), bytes(payload))])
+    posted = PostedRound(1, [StreamEntry(1, "a", 1, True, bytes(header), bytes(payload))])
 
     def look(sought, timeout_s):
         # The goodbye is beyond the round that is sought until the lease has ended.

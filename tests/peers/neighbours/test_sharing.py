@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.codecs.register import CODECS, build
+from peers.codecs.registry import CODECS, build
 from peers.neighbours import sharing
 from peers.neighbours.layout import StateLayout
-from peers.neighbours.states import State
+from peers.neighbours.states import NeighbourState
 from peers.vectors import graph
 from tests.support.averages import Member, memory_bus, vector
 from tests.support.fleets import in_threads
@@ -19,7 +19,7 @@ RING = graph.build("ring", WORKERS)
 RAW = CODECS["raw"]
 
 
-def make(kind: str, worker: int, fraction: float, codec=RAW) -> sharing.Full:
+def make(kind: str, worker: int, fraction: float, codec=RAW) -> sharing.FullSharing:
     match kind:
         case "topk":
             return sharing.TopKSharing(SIZE, codec, fraction)
@@ -29,7 +29,7 @@ def make(kind: str, worker: int, fraction: float, codec=RAW) -> sharing.Full:
             return sharing.WaveletSharing(SIZE, codec, (fraction,), 3, worker)
         case "choco":
             return sharing.ChocoSharing(SIZE, codec, fraction, 1.0 if fraction == 1 else 0.3, worker)
-    return sharing.Full(SIZE, codec)
+    return sharing.FullSharing(SIZE, codec)
 
 
 def average(kind: str, fraction: float, rounds: int, codec=RAW, lost=lambda worker, round: False) -> np.ndarray:
@@ -131,7 +131,7 @@ class Pair:
         self.whole += [(self.round, worker) for worker in range(2) if "whole" in offers[worker].vectors]
         for worker in {0, 1} - set(loses):
             offer, incarnation = offers[1 - worker], self.incarnations[1 - worker]
-            self.shared[worker].read(1 - worker, State(self.round, incarnation, offer.vectors, offer.extras))
+            self.shared[worker].read(1 - worker, NeighbourState(self.round, incarnation, offer.vectors, offer.extras))
 
     def restart(self, worker: int, saved: dict[str, np.ndarray], round: int) -> None:
         self.incarnations[worker] += "'"
@@ -183,7 +183,7 @@ def test_a_state_that_is_used_twice_counts_once():
     pair = Pair()
     pair.step()
     offer = pair.shared[1].offer(2, pair.values[1])
-    state = State(2, "b", offer.vectors, offer.extras)
+    state = NeighbourState(2, "b", offer.vectors, offer.extras)
     pair.shared[0].offer(2, pair.values[0])
     first = pair.shared[0].read(1, state).copy()
     pair.shared[0].offer(3, pair.values[0])

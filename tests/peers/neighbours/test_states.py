@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from peers.neighbours.options import Options
 from peers.neighbours.states import States
 from peers.session.roster import Roster
-from peers.types import Lease, Received, Sought
+from peers.types import Lease, PeerMessage, RoundQuery
 from tests.support.averages import SIZE
 
 BOTH = (1, 2)
@@ -40,7 +40,7 @@ class Near:
 
     def put(self, peer, round):
         values = np.full(SIZE, round, np.float32)
-        self.states.put(peer, round, [Received("model", peer, "a", round, values=values)])
+        self.states.put(peer, round, [PeerMessage("model", peer, "a", round, values=values)])
 
     def taken(self):
         """The rounds of the states that serve this round, by neighbour."""
@@ -86,7 +86,7 @@ def test_a_neighbour_that_is_gone_holds_nobody_up():
 def test_the_last_round_of_a_neighbour_still_counts_after_its_goodbye():
     near = Near()
     near.seek(4)
-    near.states.put(1, 5, [Received("goodbye", 1, "a", 5)])
+    near.states.put(1, 5, [PeerMessage("goodbye", 1, "a", 5)])
     assert near.states.missing() == [1, 2] and near.sought(1) == (4, 4)
     assert near.roster.company(4).has_finished and not near.roster.company(5).has_finished
     assert near.seek(5) == [2] and near.sought(1) is None
@@ -140,7 +140,7 @@ def test_a_neighbour_is_met_in_the_middle_of_the_run_and_at_its_end(phase, is_so
     assert near.seek(5, [1]) == [1] and near.sought(1) is None
     near.states.note_leases({1: Lease(1, "a", "host", 1, "", phase=phase)})
     assert near.states.missing() == [1]
-    assert near.states.sought([1], 0.0) == ({1: Sought("a", 5, 5, "")} if is_sought else {})
+    assert near.states.sought([1], 0.0) == ({1: RoundQuery("a", 5, 5, "")} if is_sought else {})
 
 
 @given(

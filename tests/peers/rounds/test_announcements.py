@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from peers.rounds.rounds import Rounds
+from peers.rounds.rounds import LeaderRounds
 from peers.session.session import Session
 from tests.support import federations, multi_discriminators
 from tests.support.fleets import close, in_threads, memory_buses
@@ -22,7 +22,7 @@ def lead_and_follow(monkeypatch, fleet, next_batches, spoils, is_awaited=False):
         spoils: replacements in the `round_start` of worker 0, one dict a round.
         is_awaited: whether worker 0 also waits for the answers to spoiled announcements.
     """
-    together, publish, gather = threading.Barrier(2), Session.publish, Rounds.gather
+    together, publish, gather = threading.Barrier(2), Session.publish, LeaderRounds.gather
 
     def spoiled(session, kind, round, content, *rest):
         if kind == "round_start" and round <= len(spoils):
@@ -45,7 +45,7 @@ def lead_and_follow(monkeypatch, fleet, next_batches, spoils, is_awaited=False):
         return found
 
     monkeypatch.setattr(Session, "publish", spoiled)
-    monkeypatch.setattr(Rounds, "gather", gather_sound)
+    monkeypatch.setattr(LeaderRounds, "gather", gather_sound)
     try:
         return in_threads([lambda m=m, b=b: train_all(m, b) for m, b in zip(fleet.modes, next_batches, strict=True)])[1]
     finally:
@@ -84,7 +84,7 @@ def test_a_state_that_cannot_be_read_costs_no_part_in_the_round(monkeypatch):
 def test_a_state_without_its_counters_is_not_taken(monkeypatch):
     settings = multi_discriminators.experiment(2, leaders=2, state_every=1)
     fleet = multi_discriminators.Fleet(settings, memory_buses(2))
-    follower, post, versions = fleet.modes[1], Rounds.post, []
+    follower, post, versions = fleet.modes[1], LeaderRounds.post, []
     spoils = {1: None, 2: {}, 3: {"applied": 1.0}, 4: {"applied": -1.0, "generator": 1.0}}
 
     def spoiled(rounds, board, round, vectors, kept, extras=None):
@@ -94,7 +94,7 @@ def test_a_state_without_its_counters_is_not_taken(monkeypatch):
         versions.append(follower.state()[1]["version"])
         return next(fleet.data[1])
 
-    monkeypatch.setattr(Rounds, "post", spoiled)
+    monkeypatch.setattr(LeaderRounds, "post", spoiled)
     found = lead_and_follow(monkeypatch, fleet, [lambda: next(fleet.data[0]), next_batch], [{}] * 6, True)
     assert all(found)
     lines = [line for line in fleet.lines[1] if line.startswith("round")]

@@ -7,15 +7,15 @@ import threading
 import numpy as np
 import pytest
 
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import PeersError
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.rounds import Rounds, kept_entries, term_of
-from peers.session.meet import Start
-from peers.types import Entry, Lease, Slice
+from peers.rounds.rounds import LeaderRounds, kept_entries, term_of
+from peers.session.rendezvous import Start
+from peers.types import Lease, Slice, StreamEntry
 from peers.wire.encode import encode_fields
 from tests.support.feeds import Feed
 from tests.support.fleets import in_threads, memory_buses
@@ -49,7 +49,7 @@ def make(buses):
         for bus in buses:
             log = (lambda line: None) if lines is None else lines.append
             options = Options(lease_s=5.0, stall_timeout_s=LONG_S, finish_timeout_s=LONG_S, **limits)
-            rounds = Rounds(bus, LAYOUT, Leadership([0, 1]), Deadline(0.1, 60.0), options, log)
+            rounds = LeaderRounds(bus, LAYOUT, Leadership([0, 1]), AdaptiveDeadline(0.1, 60.0), options, log)
             opened.append(rounds)
             kind = "join" if bus.worker in joining else "together"
             rounds.start(
@@ -71,7 +71,7 @@ def tell(rounds, sender, kind, round, incarnation=None, **content):
     """Feed a message as if the sender had published it, in this or another incarnation."""
     ((header, payload),) = encode_fields(LAYOUT, kind, round, content)
     incarnation = incarnation or rounds.roster.incarnations()[sender]
-    Feed(LAYOUT, rounds.messages)(Entry(sender, incarnation, 10**6, False, header, payload))
+    Feed(LAYOUT, rounds.messages)(StreamEntry(sender, incarnation, 10**6, False, header, payload))
 
 
 def answer(sender, leader, round, value=1.0, **extras):

@@ -9,11 +9,11 @@ import pytest
 
 from peers.codecs.exact import Raw
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.messages import REMEMBERED, Messages
 from peers.session.roster import Roster
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 
@@ -33,7 +33,7 @@ class Post:
     def __init__(self, deadline=None, now=time.monotonic):
         self.lines, self.offenders, self.sequences = [], [], {}
         self.roster = Roster((1, 2, 3), Options(), self.lines.append)
-        self.box = Messages(self.roster, deadline or Deadline(0.1, 60.0), self.refuse, now)
+        self.box = Messages(self.roster, deadline or AdaptiveDeadline(0.1, 60.0), self.refuse, now)
         self.feed_entry = Feed(LAYOUT, self.box)
 
     def refuse(self, sender, incarnation):
@@ -45,7 +45,9 @@ class Post:
             number = self.sequences[sender, incarnation, is_direct] = (
                 self.sequences.get((sender, incarnation, is_direct), 0) + 1
             )
-            found.append(Entry(sender, incarnation, number, is_contiguous, bytes(header), bytes(payload), is_direct))
+            found.append(
+                StreamEntry(sender, incarnation, number, is_contiguous, bytes(header), bytes(payload), is_direct)
+            )
             is_contiguous = True
         return found
 
@@ -158,7 +160,7 @@ def test_closing_a_round_closes_those_before_it_and_no_other_kind():
 
 def test_answers_in_time_and_late_ones_are_measured_from_when_their_round_was_opened():
     clock = [10.0]
-    deadline = Deadline(0.1, 100.0)
+    deadline = AdaptiveDeadline(0.1, 100.0)
     post = Post(deadline, lambda: clock[0])
     post.box.open_round("result", 1)
     clock[0] = 13.0

@@ -11,17 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.codecs.exact import RAW_BYTES
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import BusError, MessageError, StalledError
 from peers.options import Options
-from peers.rounds.deadline import ENOUGH, Deadline
+from peers.rounds.deadline import ENOUGH, AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.messages import KEPT, Messages
-from peers.rounds.rounds import Rounds
-from peers.session.meet import Start
+from peers.rounds.rounds import LeaderRounds
+from peers.session.rendezvous import Start
 from peers.session.roster import Roster
-from peers.types import Entry, Lease, Posted, Slice
+from peers.types import Lease, PostedRound, Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.feeds import Feed
 from tests.support.fleets import HANG_S, in_threads, memory_buses, redis_buses
@@ -53,18 +53,18 @@ SIZE = RAW_BYTES // 4 + 1000  # A vector of this size has more than one entry.
     ],
 )
 def test_a_deadline_is_the_median_and_three_deviations_between_floor_and_ceiling(times, seconds):
-    deadline = Deadline(2.0, 30.0)
+    deadline = AdaptiveDeadline(2.0, 30.0)
     for took_s in times:
         deadline.note(took_s)
     assert deadline.seconds == pytest.approx(seconds, rel=1e-12)
-    for other in (Deadline(2.0, 30.0, times), Deadline(2.0, 30.0)):
+    for other in (AdaptiveDeadline(2.0, 30.0, times), AdaptiveDeadline(2.0, 30.0)):
         other.load_plain(deadline.to_plain())
         assert other.seconds == deadline.seconds and other.to_plain() == times
 
 
 def test_a_deadline_goes_by_the_newest_answers():
     """The newest sixty-four answers count, and a negative duration counts as zero."""
-    deadline = Deadline(0.1, 100.0, [9.0] * 500)
+    deadline = AdaptiveDeadline(0.1, 100.0, [9.0] * 500)
     assert len(deadline.to_plain()) == 64
     for noted in range(64):
         assert deadline.seconds == pytest.approx(9.0 if noted < 32 else (5.0 + 3 * 4.0 if noted == 32 else 1.0))
@@ -76,7 +76,7 @@ def test_a_deadline_goes_by_the_newest_answers():
 
 
 def test_a_deadline_that_was_too_short_grows_with_what_came_late():
-    deadline = Deadline(0.1, 100, [1.0] * 10)
+    deadline = AdaptiveDeadline(0.1, 100, [1.0] * 10)
     before = deadline.seconds
     for _ in range(10):
         deadline.note(4.0)
@@ -84,7 +84,7 @@ def test_a_deadline_that_was_too_short_grows_with_what_came_late():
 
 
 def test_a_new_leader_begins_with_the_deadline_that_the_old_one_had():
-    deadline = Deadline(1, 100)
+    deadline = AdaptiveDeadline(1, 100)
     deadline.suggest(7.0)
     assert deadline.seconds == 7
     for wild, kept in ((0.001, 1), (1e9, 100)):
@@ -153,14 +153,14 @@ class Sender:
         for header, payload in entries:
             self.sequences[is_direct] += 1 + skip
             number = self.sequences[is_direct]
-            self.feed(Entry(self.sender, self.incarnation, number, not skip, header, payload, is_direct))
+            self.feed(StreamEntry(self.sender, self.incarnation, number, not skip, header, payload, is_direct))
             skip = 0
 
 
 def message_box():
     """The messages of a worker with two peers, their offences, and where entries go in."""
     offenders = []
-    box = Messages(Roster((1, 2), Options()), Deadline(0.1, 60.0), lambda *sender: offenders.append(sender))
+    box = Messages(Roster((1, 2), Options()), AdaptiveDeadline(0.1, 60.0), lambda *sender: offenders.append(sender))
     box.feed_entry, box.offenders = Feed(layout(), box), offenders
     return box
 
@@ -237,7 +237,7 @@ def test_a_misfit_is_counted_and_a_torn_beginning_is_no_offence():
 @given(st.binary(max_size=200), st.binary(max_size=200))
 def test_nothing_that_a_peer_sends_gets_through_as_an_error(header, payload):
     box = message_box()
-    box.feed_entry(Entry(1, "a", 1, True, header, payload))
+    box.feed_entry(StreamEntry(1, "a", 1, True, header, payload))
     assert not box.all_of("round_start") and sum(box.counts().values()) == 1
 
 
@@ -265,8 +265,8 @@ def make_rounds(request, buses):
             bus.claim(Lease(bus.worker, bus.incarnation, "host", 1, ""), 60.0, lambda old: True)
         for bus in buses:
             limits = Options(stall_timeout_s=stall_timeout_s, finish_timeout_s=20.0)
-            leadership, deadline = Leadership([0, 1]), Deadline(0.1, 60.0)
-            rounds = Rounds(bus, layout(states=states), leadership, deadline, limits, lambda line: None)
+            leadership, deadline = Leadership([0, 1]), AdaptiveDeadline(0.1, 60.0)
+            rounds = LeaderRounds(bus, layout(states=states), leadership, deadline, limits, lambda line: None)
             opened.append(rounds)
             rounds.start(
                 Start("together", 0, {p: incarnation for p, incarnation in incarnations.items() if p != bus.worker}), 0
@@ -371,7 +371,7 @@ def test_a_worker_restarted_since_it_was_asked_is_not_awaited(make_rounds, buses
     first.roster.until(lambda: first.messages.all_of("stop"), lambda: "the last words of that incarnation")
     # The worker is live in an incarnation that nobody has asked.
     ((header, payload),) = fields("hello", 7, is_joining=False, is_replaying=False)
-    Feed(layout(), first.messages)(Entry(2, "another", 1, True, header, payload))
+    Feed(layout(), first.messages)(StreamEntry(2, "another", 1, True, header, payload))
     assert 2 in first.roster.live()
     gathered = gather(first, 1, [1, 2], 20.0, incarnations=incarnations)
     assert list(gathered) == [1]
@@ -477,7 +477,7 @@ def test_a_damaged_state_is_read_once_more(make_rounds, buses):
         (entry,) = found[0].entries
         if len(damaged) < spoilt:
             damaged.append(True)
-            found = {0: Posted(1, [entry._replace(payload=bytes(12))])}
+            found = {0: PostedRound(1, [entry._replace(payload=bytes(12))])}
         return found
 
     buses[1].look = changing

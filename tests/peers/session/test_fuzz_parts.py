@@ -19,10 +19,10 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 from peers.errors import AbsentError, BusError, DisagreementError, MessageError
 from peers.options import Options
-from peers.session import meet, processes
-from peers.session.meet import Rendezvous
+from peers.session import processes, rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.session.states import layout_of, post_state, read_state
-from peers.types import Lease, Posted, Sought
+from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.fields import decode_fields
 from tests.peers.bus.test_bus import lease
@@ -136,7 +136,7 @@ def test_a_hello_agrees_or_does_not(blob):
     peer.put_state({"hello": blob})
     peer.claim(lease(peer, phase="ready", seen={0: "a0"}, common=[5]), 5, lambda old: True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(meet, "SEEN_S", 0.0)
+        patch.setattr(rendezvous, "SEEN_S", 0.0)
         with pytest.raises((AbsentError, DisagreementError), match=ANSWER_TO_A_HELLO):
             meeting.meet([], {})
     with contextlib.suppress(MessageError):
@@ -151,14 +151,14 @@ def state():
     """The entries of a whole state, as a reader has them."""
     hub = MemoryHub()
     post_state(hub.bus(1, (0,), "a1"), LAYOUT, "a0", 0, VECTORS, {"round": 7})
-    return hub.bus(0, (1,)).fetch(1, Sought("a1", 0, None, "a0"), 10**6).entries
+    return hub.bus(0, (1,)).fetch(1, RoundQuery("a1", 0, None, "a0"), 10**6).entries
 
 
 STATE = state()
 
 
 def take(entries):
-    return read_state(LAYOUT, Posted(0, entries), LAYOUT.kinds, BufferPool())
+    return read_state(LAYOUT, PostedRound(0, entries), LAYOUT.kinds, BufferPool())
 
 
 def test_the_genuine_state_is_taken():
@@ -247,7 +247,7 @@ streams = st.lists(st.tuples(st.sampled_from([b"out", b"to", b"?"]), st.lists(en
 @example([[2**31, []]], False)
 def test_a_malformed_answer_of_a_redis_is_a_bus_error(answer, has_mac):
     guard = Authenticator(bytes(32) if has_mac else None, Keys("fuzz"), quiet)
-    reader = client.Reader(NoStream(), "host:1", BusyTimer(), guard)
+    reader = client.OutboxReader(NoStream(), "host:1", BusyTimer(), guard)
     reader.follow(1, "a1", 0, "out", "to")
     tracemalloc.start()
     try:

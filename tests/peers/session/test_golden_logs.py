@@ -12,7 +12,7 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
-from peers.session.meet import Rendezvous, Start
+from peers.session.rendezvous import Rendezvous, Start
 from peers.session.states import layout_of, post_state
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector
@@ -270,7 +270,7 @@ class Listening:
 def test_the_next_entries_are_asked_for_in_one_command(monkeypatch):
     link = Listening()
     monkeypatch.setattr(client, "open_link", lambda *_: link)
-    reader = client.Reader(None, "host:1", BusyTimer(), Authenticator(None, Keys("r"), print))
+    reader = client.OutboxReader(None, "host:1", BusyTimer(), Authenticator(None, Keys("r"), print))
     reader.follow(1, "a1", 41, "out1", "to1")
     reader.follow(2, "a2", 0, "out2", "to2")
     assert reader.receive(0.25, 100_000) == []

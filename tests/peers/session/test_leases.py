@@ -12,10 +12,10 @@ import pytest
 
 from peers.errors import BusError, DisagreementError, LeaseExpiredError, UnreachableError
 from peers.options import Options
-from peers.session import meet
+from peers.session import rendezvous
 from peers.session.lease import LeaseKeeper
-from peers.session.meet import Rendezvous, heartbeat_s
 from peers.session.processes import this_host
+from peers.session.rendezvous import Rendezvous, heartbeat_s
 from peers.types import Lease
 from peers.vectors.graph import build
 from tests.support.fleets import in_threads
@@ -70,7 +70,7 @@ def town():
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch):
-    monkeypatch.setattr(meet, "SEEN_S", 0.0)
+    monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
 
 
 def said(lease):
@@ -108,7 +108,7 @@ def test_a_worker_that_ends_at_once_stays_until_its_peers_have_begun(town, monke
         peer = peers.pop()
         peer.bus.renew(msgspec.structs.replace(peer.lease, phase="training"), 60)
 
-    monkeypatch.setattr(meet, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=let_one_begin))
+    monkeypatch.setattr(rendezvous, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=let_one_begin))
     meeting.stay_until_begun()
     assert not peers
 

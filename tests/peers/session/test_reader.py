@@ -9,7 +9,7 @@ from peers.options import Options
 from peers.session import reader as reader_module
 from peers.session.reader import LAST_READS, ServerReader
 from peers.session.roster import Roster
-from peers.types import Entry, Lease
+from peers.types import Lease, StreamEntry
 
 
 class Notes:
@@ -74,7 +74,7 @@ class Notes:
 
 
 def entry(sender, sequence, is_direct=False, incarnation="a"):
-    return Entry(sender, incarnation, sequence, True, b"", b"", is_direct)
+    return StreamEntry(sender, incarnation, sequence, True, b"", b"", is_direct)
 
 
 def lease(peer, incarnation="a", host="host7/boot/1"):

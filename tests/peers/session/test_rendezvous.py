@@ -14,8 +14,8 @@ import pytest
 from peers.errors import AbsentError, DisagreementError, DuplicateError, LeaseExpiredError
 from peers.options import Options
 from peers.session.lease import LeaseKeeper
-from peers.session.meet import Rendezvous
 from peers.session.processes import is_dead, process_birth, this_host
+from peers.session.rendezvous import Rendezvous
 from peers.types import Lease
 from peers.vectors.graph import build
 from tests.support.fleets import in_threads
@@ -254,7 +254,9 @@ def test_processes_are_told_apart():
 def test_the_signs_of_another_list_of_peers_are_in_the_line_and_in_the_error(town, monkeypatch):
     # The line is due at 3 s and the error at 3.5 s: only the worker's own pauses advance this clock.
     pauses = []
-    monkeypatch.setattr("peers.session.meet.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
+    monkeypatch.setattr(
+        "peers.session.rendezvous.time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    )
     meeting = town.worker(0, timeout_s=3.5)
     asked = []
 

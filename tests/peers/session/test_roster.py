@@ -10,7 +10,7 @@ import pytest
 from peers.options import Options
 from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
-from peers.types import Company, Received
+from peers.types import MembershipView, PeerMessage
 from tests.support.fleets import in_threads
 
 
@@ -24,10 +24,10 @@ class Told:
 
     def hello(self, sender, round=0, incarnation="a", is_joining=False, is_replaying=False):
         fields = {"is_joining": is_joining, "is_replaying": is_replaying}
-        self.mailbox.feed(Received("hello", sender, incarnation, round, fields=fields))
+        self.mailbox.feed(PeerMessage("hello", sender, incarnation, round, fields=fields))
 
     def goodbye(self, sender, round=0, incarnation="a"):
-        self.mailbox.feed(Received("goodbye", sender, incarnation, round))
+        self.mailbox.feed(PeerMessage("goodbye", sender, incarnation, round))
 
     def drop(self, *peers):
         for peer in peers:
@@ -93,17 +93,17 @@ def test_a_gone_peer_is_logged_once_unless_it_has_said_goodbye(told):
 def test_the_company_of_a_worker(told):
     told.hello(1)
     told.hello(2)
-    assert told.roster.company(9) == Company((1, 2), (), False)
+    assert told.roster.company(9) == MembershipView((1, 2), (), False)
     told.drop(1, 3)
-    assert told.roster.company(9) == Company((2,), (1,), False)
+    assert told.roster.company(9) == MembershipView((2,), (1,), False)
     told.goodbye(2, 8)
-    assert told.roster.company(9) == Company((), (1,), False) and told.roster.company(9).is_isolated
-    assert told.roster.company(8) == Company((), (1,), True) and not told.roster.company(8).is_isolated
+    assert told.roster.company(9) == MembershipView((), (1,), False) and told.roster.company(9).is_isolated
+    assert told.roster.company(8) == MembershipView((), (1,), True) and not told.roster.company(8).is_isolated
     told.hello(1, incarnation="b", is_joining=True)
-    assert told.roster.company(9) == Company((1,), (), False)
+    assert told.roster.company(9) == MembershipView((1,), (), False)
     told.goodbye(1, 5, "b")
     told.drop(1)
-    assert told.roster.company(9) == Company((), (), False)
+    assert told.roster.company(9) == MembershipView((), (), False)
 
 
 def test_a_minority_lacks_peers_until_one_has_finished():
@@ -130,7 +130,7 @@ def test_the_earliest_proposal_to_stop_counts(told):
 @pytest.mark.parametrize(
     "change",
     [
-        lambda told: told.mailbox.feed(Received("part", 1, "a", 1)),
+        lambda told: told.mailbox.feed(PeerMessage("part", 1, "a", 1)),
         lambda told: told.hello(1),
         lambda told: told.goodbye(1),
         lambda told: told.roster.admit(1, 0),

@@ -8,8 +8,8 @@ import pytest
 
 from peers.errors import DisagreementError, LeaseExpiredError
 from peers.options import Options
-from peers.session import meet
-from peers.session.meet import Rendezvous
+from peers.session import rendezvous
+from peers.session.rendezvous import Rendezvous
 from peers.vectors.graph import build
 from tests.support.fleets import HANG_S, in_threads
 from tests.support.memory_bus import MemoryHub
@@ -110,7 +110,7 @@ def test_on_a_graph_those_that_have_heard_of_enough_begin(make):
 @pytest.mark.parametrize("last", [1, 2])
 def test_a_worker_that_trains_something_else_is_left_out_and_told(make, monkeypatch, last):
     """It names the lowest worker that differs, whichever came last."""
-    monkeypatch.setattr(meet, "SEEN_S", 0.0)
+    monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
     town = make(4, 2, timeout_s=2.0)
 
     def come(number, seed):
@@ -141,7 +141,7 @@ def after_looks(count, then):
 
 @pytest.mark.parametrize("wrong_seeds", [[2], [2, 3]])
 def test_wrong_workers_do_not_end_a_right_one_that_waits(make, monkeypatch, wrong_seeds):
-    monkeypatch.setattr(meet, "SEEN_S", 0.0)
+    monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
     town, has_waited = make(5, 2, timeout_s=0.1), threading.Event()
 
     def third():
@@ -154,14 +154,14 @@ def test_wrong_workers_do_not_end_a_right_one_that_waits(make, monkeypatch, wron
 
 
 def test_of_two_equal_groups_only_one_begins(make, monkeypatch):
-    monkeypatch.setattr(meet, "SEEN_S", 0.0)
+    monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
     town, barrier = make(4, 2), threading.Barrier(4, timeout=HANG_S)
     found = in_threads([lambda w=w: outcome(town, w, seed=w % 2, all_claimed=barrier.wait) for w in range(4)])
     assert found == [{2}, None, {0}, None]
 
 
 def test_a_site_that_has_changed_a_setting_ends_and_may_come_again(make, monkeypatch):
-    monkeypatch.setattr(meet, "SEEN_S", 0.0)
+    monkeypatch.setattr(rendezvous, "SEEN_S", 0.0)
     town = make(2, None, timeout_s=30.0)
 
     def twice():

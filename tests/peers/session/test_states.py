@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from peers.codecs.exact import Raw
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import MessageError, PeersError, StalledError
 from peers.session import states
-from peers.session.states import Shelf, await_state, fetch_state, layout_of, post_state, read_state
-from peers.types import Lease, Posted, Sought
+from peers.session.states import JoinStates, await_state, fetch_state, layout_of, post_state, read_state
+from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from tests.support.memory_bus import MemoryHub
 
@@ -25,7 +25,7 @@ VECTORS = {"weights": np.arange(1, 8, dtype=np.float32), "moments": np.array([-1
 SIZES = {"weights": 7, "moments": 2}
 FACTS = {"round": 7, "cursors": {"1": ["a", 2, 3]}}
 LAYOUT = layout_of(b"testtest", SIZES, Small())
-SOUGHT = Sought("giver", 0, None, "joiner")
+SOUGHT = RoundQuery("giver", 0, None, "joiner")
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_state_is_read_as_it_was_given(giver, joiner):
     assert fetch_state(joiner, LAYOUT, 3, SOUGHT) is None
     post_state(giver, LAYOUT, "joiner", 0, VECTORS, FACTS)
     assert_is_the_state(fetch_state(joiner, LAYOUT, 3, SOUGHT))
-    assert fetch_state(joiner, LAYOUT, 3, Sought("giver", 0, None, "another joiner")) is None
+    assert fetch_state(joiner, LAYOUT, 3, RoundQuery("giver", 0, None, "another joiner")) is None
 
 
 def test_a_state_larger_than_the_expected_one_comes_without_its_entries(giver, joiner):
@@ -77,7 +77,7 @@ def posted(giver, joiner):
 
 def refused(entries, layout=LAYOUT):
     with pytest.raises(MessageError) as caught:
-        read_state(layout, Posted(0, entries), layout.kinds, BufferPool())
+        read_state(layout, PostedRound(0, entries), layout.kinds, BufferPool())
     return caught.value.reason
 
 
@@ -184,7 +184,7 @@ def test_a_state_is_not_awaited_from_a_worker_that_was_started_again(hub, giver,
 def test_a_state_stays_for_two_leases(hub, giver, joiner, monkeypatch):
     hours = Hours()
     monkeypatch.setattr(states, "time", hours)
-    shelf = Shelf(giver, lambda job: job(), 20.0)
+    shelf = JoinStates(giver, lambda job: job(), 20.0)
     shelf.put(LAYOUT, "joiner", VECTORS, FACTS)
     hours.now += 39.0
     shelf.put(LAYOUT, "later", VECTORS, FACTS)
@@ -193,4 +193,4 @@ def test_a_state_stays_for_two_leases(hub, giver, joiner, monkeypatch):
     hours.now += 1.0
     shelf.tidy()
     assert fetch_state(joiner, LAYOUT, 3, SOUGHT) is None
-    assert_is_the_state(fetch_state(joiner, LAYOUT, 3, Sought("giver", 0, None, "later")))
+    assert_is_the_state(fetch_state(joiner, LAYOUT, 3, RoundQuery("giver", 0, None, "later")))

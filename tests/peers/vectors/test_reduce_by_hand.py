@@ -10,7 +10,7 @@ import pytest
 from peers.types import Slice
 from peers.vectors import reduce as robust
 from peers.vectors.partition import Schedule
-from peers.vectors.screen import KNOWN, WINDOW, Screen
+from peers.vectors.update_filter import KNOWN, WINDOW, UpdateFilter
 from tests.support.fleets import term
 
 NAN, INF = float("nan"), float("inf")
@@ -156,7 +156,7 @@ def terms(*norms, incarnation="a"):
 
 def knowing(norms, factor=2.0, **more):
     """A screen of worker 9, to which these norms have been shown, one a round."""
-    screen = Screen(9, factor, **more)
+    screen = UpdateFilter(9, factor, **more)
     for norm in norms:
         screen.note_own(PART, norm)
     return screen
@@ -214,7 +214,7 @@ def test_a_measure_is_of_the_last_sixty_four():
 
 
 def test_the_ban_after_an_offence_and_the_terms_that_still_count():
-    screen = Screen(9, most_offences=2)
+    screen = UpdateFilter(9, most_offences=2)
     assert screen.usable(PART, terms(1.0, NAN)) == {0} and not screen.is_banned(1)
     assert screen.usable(OTHER, terms(1.0, INF)) == {0} and screen.is_banned(1)
     assert screen.usable(PART, terms(1.0, NAN)) == {0}
@@ -258,7 +258,7 @@ def test_an_ungated_term_has_only_to_be_finite_and_is_no_measure():
 
 def test_a_state_has_the_norms_by_part_and_the_offences_by_incarnation():
     schedule = Schedule(8, 4)
-    screen = Screen(9, 2.0, most_offences=5)
+    screen = UpdateFilter(9, 2.0, most_offences=5)
     parts = [Slice(0, 2), Slice(2, 4), Slice(4, 6), Slice(6, 8)]
     for number, part in enumerate(parts, 1):
         for length in range(number):
@@ -272,7 +272,7 @@ def test_a_state_has_the_norms_by_part_and_the_offences_by_incarnation():
         expected[number - 1, :number] = [10.0 * number + length for length in range(number)]
     np.testing.assert_array_equal(found, expected)
     assert offences == [[5, "c", 1], [9, "", 1]]
-    other = Screen(1, 2.0, most_offences=5)
+    other = UpdateFilter(1, 2.0, most_offences=5)
     other.load_state(schedule, arrays, offences)
     again, same = other.state(schedule, (1, 2, 8))
     np.testing.assert_array_equal(again["norms"], arrays["norms"])
@@ -285,7 +285,7 @@ def test_a_state_has_the_norms_by_part_and_the_offences_by_incarnation():
 
 
 def test_old_parts_are_forgotten_and_those_in_force_kept():
-    screen = Screen(9, 2.0)
+    screen = UpdateFilter(9, 2.0)
     for _ in range(8):
         screen.usable(Slice(0, 8), terms(1.0, 1.0))
         screen.usable(Slice(0, 16), terms(1.0, 1.0))
@@ -301,7 +301,7 @@ def test_a_norm_is_kept_as_a_state_has_it():
     largest = float(np.finfo(np.float32).max)
     # A norm of zero is not kept.
     for norms, middle in (([0.1] * 8, float(np.float32(0.1))), ([1e39] * 8, largest), ([1.0] * 8 + [0.0] * 9, 1.0)):
-        screen = Screen(9, 2.0, is_alike=False)
+        screen = UpdateFilter(9, 2.0, is_alike=False)
         for norm in norms:
             screen.usable(PART, terms(norm))
         assert screen.limit(PART, 0) == 2 * middle
@@ -320,7 +320,7 @@ def test_a_rule_is_found_by_its_name():
 
 def test_refused_messages_count_only_where_each_decides_for_itself():
     lines = []
-    screen = Screen(9, most_offences=2, is_alike=False, log=lines.append)
+    screen = UpdateFilter(9, most_offences=2, is_alike=False, log=lines.append)
     for _ in range(5):
         screen.note_refused(1, "a")
     assert screen.usable(PART, terms(1.0, 1.0)) == {0}

@@ -15,15 +15,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.bus.redis.cipher import Cipher, ReplayDetector
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.exchange.bound import Bound
 from peers.exchange.inbox import Inbox
 from peers.options import Options
-from peers.rounds.deadline import Deadline
+from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.messages import Messages
 from peers.session.roster import Roster
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_vector
 from tests.support.byzantine import Corpus
 from tests.support.feeds import Feed
@@ -69,7 +69,7 @@ class LeaderBased:
     def __init__(self, codec):
         self.layout = RoundLayout(b"testtest", {"result": (PART.size, CODECS[codec])})
         self.roster = Roster((1, 2), Options())
-        self.messages = Messages(self.roster, Deadline(0.1, 60.0), lambda sender, incarnation: None)
+        self.messages = Messages(self.roster, AdaptiveDeadline(0.1, 60.0), lambda sender, incarnation: None)
         self.feed, self.counts = Feed(self.layout, self.messages), self.messages.counts
 
     def check(self, rounds):
@@ -92,11 +92,11 @@ def test_every_spoiled_message_is_refused_and_counted_once(receiver, codec, coun
             if number % 50 == 0:
                 rounds, sequence = rounds + 1, sequence + 1
                 header, payload = corpus.genuine(rounds)
-                one.feed(Entry(1, "a", sequence, True, header, payload))
+                one.feed(StreamEntry(1, "a", sequence, True, header, payload))
                 assert one.counts() == counted, "what is genuine is taken, whatever came before it"
             bad_header, bad_payload, reasons = corpus.spoil(header, payload)
             sequence += 1
-            entry = Entry(1, "a", sequence, True, bad_header, bad_payload)
+            entry = StreamEntry(1, "a", sequence, True, bad_header, bad_payload)
             before = tracemalloc.get_traced_memory()[0]
             tracemalloc.reset_peak()
             one.feed(entry)
@@ -122,7 +122,7 @@ def test_a_claim_of_a_terabyte_takes_no_memory(codec):
     for changes in ({"b": 2**40}, {"b": 2**40, "n": 2**22}, {"n": 2**40}, {"a": 2**40, "b": 2**41}):
         lie = corpus.lie(header, payload, changes)
         tracemalloc.start()
-        one.feed(Entry(1, "a", 1, True, lie, payload))
+        one.feed(StreamEntry(1, "a", 1, True, lie, payload))
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         assert peak < 100_000
@@ -134,7 +134,7 @@ def test_repeated_or_missing_rounds_are_counted(said):
     one, newest, expected = Partial("raw"), None, Counter()
     corpus = Corpus(one.layout, "part", PART, 0)
     for sequence, round in enumerate(said, 1):
-        one.feed(Entry(1, "a", sequence, True, *corpus.genuine(round)))
+        one.feed(StreamEntry(1, "a", sequence, True, *corpus.genuine(round)))
         if newest is not None and round <= newest:
             expected["replayed"] += 1
         elif newest is not None and round > newest + 1:
@@ -154,7 +154,7 @@ def test_chunks_out_of_order_make_no_message(order):
     assert len(pairs) == 3
     expected, awaited = Counter(), 0
     for sequence, chunk in enumerate(order, 1):
-        feed(Entry(1, "a", sequence, True, *pairs[chunk]))
+        feed(StreamEntry(1, "a", sequence, True, *pairs[chunk]))
         if chunk and chunk != awaited:
             expected["incomplete"] += 1
             awaited = 0

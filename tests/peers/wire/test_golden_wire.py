@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.keys import Keys
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.rounds.layout import RoundLayout
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector

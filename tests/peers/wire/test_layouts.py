@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.codecs.register import CODECS
+from peers.codecs.registry import CODECS
 from peers.errors import MessageError
 from peers.rounds.layout import RoundLayout
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.wire.assembler import Assembler
 from peers.wire.encode import encode_fields, encode_vector
 from tests.support.fleets import make_layout
@@ -63,18 +63,18 @@ def test_states_are_exact_and_parts_may_be_where_they_travel_whole(codec, may_be
     assert [one.name for one in layout.carried.vectors["state"]] == ["raw"]
     values = np.array([1 / 3, 2 / 3, 1e-9], np.float32)
     ((head, payload),) = encode_vector(layout, "state", 1, Slice(0, 3), values)
-    message = Assembler(layout).feed(Entry(1, "a", 1, True, head, payload))
+    message = Assembler(layout).feed(StreamEntry(1, "a", 1, True, head, payload))
     np.testing.assert_array_equal(message.values, values)
     part = np.ones(2000, np.float32)
     ((head, payload),) = encode_vector(layout, "part", 1, Slice(0, 2000), part, codec=CODECS["raw"])
-    entry = Entry(1, "a", 1, True, head, payload)
+    entry = StreamEntry(1, "a", 1, True, head, payload)
     if "raw" in usual:
         assert Assembler(layout).feed(entry).is_whole == (codec != "raw")
     else:
         with pytest.raises(MessageError, match="^layout: "):
             Assembler(layout).feed(entry)
     ((head, payload),) = encode_vector(layout, "part", 1, Slice(0, 2000), part)
-    assert not Assembler(layout).feed(Entry(1, "a", 1, True, head, payload)).is_whole
+    assert not Assembler(layout).feed(StreamEntry(1, "a", 1, True, head, payload)).is_whole
 
 
 @pytest.mark.parametrize("kind", ["state", "hello", "part"])
@@ -89,10 +89,10 @@ def test_another_message_in_the_middle_of_a_part_ends_it(kind):
         "hello": lambda: encode_fields(layout, "hello", 1, {})[0],
     }[kind]()
     assembler = Assembler(layout)
-    assert assembler.feed(Entry(1, "a", 1, True, *first)) is None
-    assembler.feed(Entry(1, "a", 2, True, *other))
+    assert assembler.feed(StreamEntry(1, "a", 1, True, *first)) is None
+    assembler.feed(StreamEntry(1, "a", 2, True, *other))
     with pytest.raises(MessageError, match="^incomplete: "):
-        assembler.feed(Entry(1, "a", 3, True, *last))
+        assembler.feed(StreamEntry(1, "a", 3, True, *last))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from peers.codecs.checksum import checksum
 from peers.codecs.exact import RAW_BYTES
 from peers.errors import MessageError
-from peers.types import Entry, Slice
+from peers.types import Slice, StreamEntry
 from peers.vectors.partition import balanced
 from peers.wire.assembler import Assembler
 from peers.wire.encode import encode_fields, encode_vector, read_back
@@ -20,7 +20,7 @@ from tests.support.fleets import make_layout
 
 
 def entries(pairs, start=1):
-    return [Entry(0, "a", start + k, True, header, bytes(payload)) for k, (header, payload) in enumerate(pairs)]
+    return [StreamEntry(0, "a", start + k, True, header, bytes(payload)) for k, (header, payload) in enumerate(pairs)]
 
 
 @given(st.integers(0, 1000), st.integers(1, 64), st.integers(0, 50))
@@ -192,7 +192,7 @@ def test_every_changed_byte_of_an_entry_is_refused(kind):
 def test_no_exception_but_ours_escapes(header, payload):
     assembler = Assembler(make_layout(10))
     with pytest.raises(MessageError):
-        assembler.feed(Entry(0, "a", 1, True, header, payload))
+        assembler.feed(StreamEntry(0, "a", 1, True, header, payload))
     try:
         decode_fields(payload)
     except MessageError as error:

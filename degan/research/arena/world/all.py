@@ -18,7 +18,7 @@ from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.on_all.exchange_options import layout_of, options_of
 from degan.runtime.on_all.runner import check_exchange
 from peers.exchange.exchange import make_rule
-from peers.types import Received
+from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 
 
@@ -35,7 +35,7 @@ class ArrivingPart(NamedTuple):
     """A peer's part of a round, and when it arrives."""
 
     arrival_s: float
-    message: Received
+    message: PeerMessage
 
 
 class Replica(LeaderlessWorker, AllExchange):

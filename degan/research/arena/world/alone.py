@@ -10,10 +10,10 @@ import numpy as np
 from degan.algorithms import Received
 from degan.research.arena.world.equals import LeaderlessWorker, run
 from degan.research.arena.world.workers import SimulatedWorker, World
-from degan.runtime.needs import float_bytes
 from degan.runtime.on_end.bundles import BundleLayout
 from degan.runtime.on_rounds.selection import quorum
 from degan.runtime.rehearsal import copied
+from degan.runtime.requirements import float_bytes
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
 from peers.codecs.base import round_off

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.gossip import Gossip
-from peers.neighbours.states import State
+from peers.neighbours.states import NeighbourState
 from peers.vectors.graph import Graph
 
 TO_ALL = -1
@@ -21,7 +21,7 @@ TO_ALL = -1
 class PostedState(NamedTuple):
     """A state on a board, the bytes that it takes on the wire, and the workers that read this round."""
 
-    state: State
+    state: NeighbourState
     size_bytes: int
     readers: tuple[int, ...]
 
@@ -49,8 +49,8 @@ class SimulatedBoard:
         # The workers that wait for our next state.
         self._seekers: set[int] = set()
         # By neighbour: the state that is in transit, with the time of its arrival; the newest one that has arrived.
-        self._coming: dict[int, tuple[float, State]] = {}
-        self._arrived: dict[int, State] = {}
+        self._coming: dict[int, tuple[float, NeighbourState]] = {}
+        self._arrived: dict[int, NeighbourState] = {}
         self._neighbours: tuple[int, ...] = ()
 
     def begin(self, round: int) -> None:
@@ -59,7 +59,7 @@ class SimulatedBoard:
         self._coming, self._arrived = {}, {}
         self._seek(round + 1)
 
-    def post(self, state: State, size_bytes: int, to: int = TO_ALL) -> None:
+    def post(self, state: NeighbourState, size_bytes: int, to: int = TO_ALL) -> None:
         """Post a state, once the worker has finished computing."""
         readers = self._graph.readers(self.worker.number, state.round) if to == TO_ALL else (to,)
         self._world.clock.at(
@@ -78,7 +78,7 @@ class SimulatedBoard:
         readers = (self._boards[reader] for reader in posted.readers)
         return self._slack == 0 and any(one.worker.is_here and one.sought <= posted.state.round for one in readers)
 
-    def collect(self, round: int) -> dict[int, State]:
+    def collect(self, round: int) -> dict[int, NeighbourState]:
         """After our posts of a round: wait for the neighbours' states; returns them by worker, in order."""
         clock = self._world.clock
         clock.sleep_until(self.worker.time_s)

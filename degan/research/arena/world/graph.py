@@ -20,12 +20,12 @@ from degan.settings.graph import graph_of
 from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
 from peers.codecs.base import round_off
-from peers.neighbours.states import State
-from peers.neighbours.weighing import Taken, Weighing
+from peers.neighbours.states import NeighbourState
+from peers.neighbours.weighing import AcceptedStates, Weighing
 from peers.vectors.buffers import BufferPool
 from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_state
 from peers.wire.layout import payloads_of
 
@@ -59,7 +59,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def begin(self, step: int, helper: Neighbour | None) -> None:
         world, settings = self.world, self.world.settings
         rounds_a_step = world.rehearsed.exchanges * settings.mode_as(Gossip).averaging_rounds
-        screen = Screen(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
+        screen = UpdateFilter(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
         world.left_out.append(screen.counts)
         self._weighing = Weighing(self._me, self._graph, screen, rounds_a_step, self._buffers)
         self._averages = Averages(settings, world.learner, self._graph, self._gap, world.rehearsed, self._me)
@@ -119,15 +119,15 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         entries = encode_state(self._layout, round, vectors, extras or {})
         messages, size_bytes = decoded(self._layout, entries, self._me, self._incarnation)
         read = {message.kind: message.values for message in messages}
-        self._board.post(State(round, self._incarnation, read, messages[0].extras), size_bytes, to)
+        self._board.post(NeighbourState(round, self._incarnation, read, messages[0].extras), size_bytes, to)
 
     def take(
-        self, round: int, own: np.ndarray, read: Callable[[int, State], np.ndarray], absent: Collection[int]
-    ) -> Taken:
+        self, round: int, own: np.ndarray, read: Callable[[int, NeighbourState], np.ndarray], absent: Collection[int]
+    ) -> AcceptedStates:
         states = {peer: state for peer, state in self._board.collect(round).items() if peer not in absent}
         return self._weighing.weigh(round, states, own, read)[0]
 
-    def mix(self, taken: Taken, own: np.ndarray, name: str | None = None) -> np.ndarray:
+    def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:
         return self._weighing.mix(taken, own, name)
 
     def _offer(self, own: dict[str, np.ndarray]) -> Received:
@@ -143,11 +143,11 @@ class Neighbour(LeaderlessWorker, GraphExchange):
             if not np.array_equal(own[name], self._offered.get(name, ())):
                 size_bytes += sum(sum(payloads_of(size, codec)) for size in sizes.values())
         self._offered = own
-        self._board.post(State(round, self._incarnation, sent, {}), size_bytes)
+        self._board.post(NeighbourState(round, self._incarnation, sent, {}), size_bytes)
 
         arrived = self._board.collect(round)
         states = {peer: state for peer, state in arrived.items() if all(map(is_finite, state.vectors.values()))}
-        taken = Taken(states, {}, self._graph.weights(self._me, round, states))
+        taken = AcceptedStates(states, {}, self._graph.weights(self._me, round, states))
         return Received(
             taken.weights,
             {worker: round - states[worker].round if worker in states else 0 for worker in taken.weights},

@@ -16,7 +16,6 @@ from degan.research.arena.world.secure_sums import SecureSums
 from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.connect import begin_with, norm_gate
 from degan.runtime.driver import Driver
-from degan.runtime.needs import leaders_of
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.runtime.on_rounds.layout import (
@@ -30,15 +29,16 @@ from degan.runtime.on_rounds.layout import (
     swapped_of,
 )
 from degan.runtime.on_rounds.runner import deadline_of, stragglers
-from degan.runtime.on_rounds.selection import Choices
+from degan.runtime.on_rounds.selection import CohortPolicy
 from degan.runtime.on_rounds.shared_vectors import HeldVectors
 from degan.runtime.on_rounds.swaps import derangement
+from degan.runtime.requirements import leaders_of
 from degan.settings.schema.modes import in_rounds
 from degan.training import names, scaling
 from peers.codecs.base import round_off
-from peers.types import Received
+from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
-from peers.vectors.screen import Screen
+from peers.vectors.update_filter import UpdateFilter
 from peers.wire.layout import payloads_of
 
 
@@ -117,9 +117,11 @@ class SimulatedRounds:
         self._steps = 0
 
         peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
-        self._choices = Choices(settings, dict(enumerate(peer_infos)))
+        self._choices = CohortPolicy(settings, dict(enumerate(peer_infos)))
         self._deadline = deadline_of(settings)
-        screen = Screen(0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None)
+        screen = UpdateFilter(
+            0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None
+        )
         self._aggregation = Aggregation(settings, world.rehearsed, screen, self._choices, BufferPool())
         self._unmerged = Counter[str]()
         world.left_out += [screen.counts, self._unmerged]
@@ -196,7 +198,7 @@ class SimulatedRounds:
         else:
             aggregator = self._aggregation.begin(shared.model, len(cohort))
             for worker, answer in answers.items():
-                aggregator.add(Received("result", worker, "", step, values=answer))
+                aggregator.add(PeerMessage("result", worker, "", step, values=answer))
         world.enter(leader.worker)
         if aggregator.close():
             shared.model = shared.merge(leader.driver, aggregator)

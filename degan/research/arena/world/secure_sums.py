@@ -18,7 +18,7 @@ from degan.runtime.secure_sum.fixed_point import RangeError
 from degan.runtime.secure_sum.masks import SEED_BYTES, Attempt, Masker
 from degan.runtime.secure_sum.sites import keyring_of
 from degan.training import names
-from peers.types import Received
+from peers.types import PeerMessage
 
 
 class SecureSums:
@@ -62,8 +62,8 @@ class SecureSums:
         attempt = Attempt.among(cards.values())
         for number in cards:
             words = self._maskers[number].mask(attempt, step, np.empty(self._encoding.size, np.float32))
-            aggregator.add(Received(MASKED, number, "", step, values=words))
-            aggregator.add(Received(SEED, number, "", step, fields={"seed": self._maskers[number].open(attempt)}))
+            aggregator.add(PeerMessage(MASKED, number, "", step, values=words))
+            aggregator.add(PeerMessage(SEED, number, "", step, fields={"seed": self._maskers[number].open(attempt)}))
         return aggregator
 
     def _round_trip(self, leader: SimulatedWorker, members: Iterable[int], size_bytes: int) -> None:

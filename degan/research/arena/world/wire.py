@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from peers.session.decode import Decoder
-from peers.types import Buffer, Entry, Received
+from peers.types import Buffer, PeerMessage, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.wire.layout import Layout
 
 
 def decoded(
     layout: Layout, entries: Iterable[tuple[bytes, Buffer]], sender: int, incarnation: str
-) -> tuple[list[Received], int]:
+) -> tuple[list[PeerMessage], int]:
     """The messages of some entries, and the bytes of their payloads."""
     decoder = Decoder(layout, BufferPool())
     messages = []
     size_bytes = 0
     for sequence, (header, payload) in enumerate(entries, start=1):
         size_bytes += len(payload)
-        message = decoder.feed(Entry(sender, incarnation, sequence, True, header, payload))
+        message = decoder.feed(StreamEntry(sender, incarnation, sequence, True, header, payload))
         if message is not None:
             messages.append(message)
     return messages, size_bytes

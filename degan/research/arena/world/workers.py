@@ -29,7 +29,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.device import pick_device
 from degan.training.schedule import share
-from degan.utils.seeds import libraries_aside, seed_libraries, spawn_seed
+from degan.utils.seeds import save_global_generators, seed_libraries, spawn_seed
 
 # By the reasons that the update filter and the rounds count, what has happened to a message.
 LEFT_OUT = {
@@ -179,7 +179,7 @@ class World:
         if self._inside is not None:
             self._inside.aside = [self.learner.put_aside()]
             if self._has_user_code:
-                self._inside.aside += [libraries_aside(), self._custom.aside()]
+                self._inside.aside += [save_global_generators(), self._custom.aside()]
         self._inside = worker
         for bring_back in worker.aside:
             bring_back()

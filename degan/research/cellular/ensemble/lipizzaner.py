@@ -61,7 +61,7 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
     weights = {name: share for name, share in zip(listed, shares, strict=True) if share}
     settings = degan.settings.build(EXPERIMENT)
     members = [
-        mixture.Member(weight, number, 0, 0, _tensors(settings, folder / name))
+        mixture.MixtureMember(weight, number, 0, 0, _tensors(settings, folder / name))
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)

@@ -40,7 +40,7 @@ class WeightedGenerators(NamedTuple):
     took_s: float
 
 
-class Pool:
+class GeneratorPool:
     """All generators in the mixtures of a run's cells; neighbours have some in common.
 
     Args:
@@ -110,7 +110,7 @@ class Pool:
     def write(self, folder: Path, found: WeightedGenerators) -> None:
         """Write an ensemble as a folder of its own. Raises OSError."""
         members = [
-            mixture.Member(weight, *origin, self.generators[origin].state_dict())
+            mixture.MixtureMember(weight, *origin, self.generators[origin].state_dict())
             for origin, weight in found.weights.items()
             if weight
         ]

@@ -13,7 +13,7 @@ from degan.research.arena.claims import claims_of
 from degan.research.arena.conditions import Conditions
 from degan.research.arena.entries import entries_of, task_file
 from degan.research.arena.standings import Standing, Standings
-from degan.research.arena.tuning import Choice, Search
+from degan.research.arena.tuning import Search, TrialSettings
 from degan.settings.algorithms import in_library
 from degan.settings.graph import kind_of
 from tests.degan.research.arena.commands import TINY, arena, ends
@@ -114,7 +114,7 @@ def test_the_search_keeps_to_its_trials_and_returns_to_the_rate(trials, best):
         for choice in asked:
             k = choice.values["k"]
             search.tell(choice, abs(k - 5) + abs(choice.factor - (3 if k == 5 else 1)) / 10)
-    assert len(search.costs) <= trials and search.best == Choice(best[0]).with_values({"k": best[1]})
+    assert len(search.costs) <= trials and search.best == TrialSettings(best[0]).with_values({"k": best[1]})
     assert search.untried == (["k"] if trials == 3 else [])
 
 

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file, save_file
 import config
 from degan.cli import attack
 from degan.research.attack import KINDS, module_of, usual
-from degan.storage.runs.attacks import FILE, Finding, read_findings, write_findings
+from degan.storage.runs.attacks import FILE, AttackFinding, read_findings, write_findings
 from tests.support.attacked import GAN, make_run, settings_of
 
 
@@ -68,9 +68,9 @@ def test_json_lines_are_the_findings(run, call):
 
 
 def test_findings_are_replaced_by_their_kind(run, call):
-    write_findings(run, "lira", [Finding("lira", "", "auc", 0.75)])
-    write_findings(run, "threshold", [Finding("threshold", "old", "auc", 0.25)])
-    write_findings(run, "series", [Finding("series", "", "auc", 0.5)])
+    write_findings(run, "lira", [AttackFinding("lira", "", "auc", 0.75)])
+    write_findings(run, "threshold", [AttackFinding("threshold", "old", "auc", 0.25)])
+    write_findings(run, "series", [AttackFinding("series", "", "auc", 0.5)])
     assert call(run, "--kind", "threshold")[0] == 0
     found, damaged = read_findings(run)
     assert damaged == 0 and "old" not in {one.case for one in found}

@@ -13,7 +13,7 @@ import torch
 import config
 from config import UsageError
 from degan.research.one_shot.bundle import FOLDER, Bundle
-from degan.research.one_shot.makers import GanSampler, Inverter, Scale
+from degan.research.one_shot.makers import GanSampler, ImageNormalisation, Inverter
 from degan.research.one_shot.pool import ImagePool
 from degan.research.one_shot.student import Student
 from degan.research.one_shot.teachers import Teacher, TeacherEnsemble
@@ -28,7 +28,9 @@ def world():
 
 def inverter(world, **mode):
     settings = experiment(**mode)
-    return Inverter(settings.mode, world.teachers(settings), Scale(world.bundles, CPU), SHAPE, settings.seed)
+    return Inverter(
+        settings.mode, world.teachers(settings), ImageNormalisation(world.bundles, CPU), SHAPE, settings.seed
+    )
 
 
 def student_network(world):
@@ -55,7 +57,7 @@ def test_with_one_teacher_cycling_sampling_and_masking_are_the_same(world):
     for teachers in ({"kind": "cycle"}, {"kind": "cycle", "mask": False}, {"kind": "sample", "count": 1}):
         settings = experiment(workers=1, teachers=teachers)
         teacher = Teacher(settings, world.bundles[0], SHAPE, CPU)
-        scale = Scale(world.bundles[:1], CPU)
+        scale = ImageNormalisation(world.bundles[:1], CPU)
         found.append(Inverter(settings.mode, [teacher], scale, SHAPE, 1).make(0, student).images)
     assert torch.equal(found[0], found[1]) and torch.equal(found[0], found[2])
 

@@ -23,7 +23,7 @@ from PIL import Image
 
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.worker.__main__ import main
-from degan.worker.process.origin import Origin
+from degan.worker.process.origin import ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
 from tests.support.fleets import in_threads
 
@@ -151,7 +151,7 @@ def run(tmp_path, redis_url, dataset, mode, split, networks):
             words = [str(worker), "--config", str(folder / "run.yaml"), "--out", str(folder / "out")]
             words += ["--code", str(tmp_path / "1" / "late.py")] * (mode["name"] == "late")
             said = io.StringIO()
-            assert main(words, Origin(signals=ThreadSignals(Signals()), stream=said)) == 0, said.getvalue()
+            assert main(words, ProcessContext(signals=ThreadSignals(Signals()), stream=said)) == 0, said.getvalue()
 
         in_threads([lambda: work(0), lambda: work(1)], 100)
     return captured(written)

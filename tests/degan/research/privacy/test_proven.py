@@ -10,7 +10,7 @@ from scipy.stats import binom
 
 from degan.research.attack.measures import FPRS, Trial, counted, pooled
 from degan.research.privacy.proven import epsilon_from, lower_limit, proven, upper_limit
-from degan.storage.runs.attacks import CONTROL, Counts, Finding
+from degan.storage.runs.attacks import CONTROL, AttackFinding, Counts
 
 
 def findings(random: np.random.Generator, cases: int = 12, workers: int = 2, members: int = 100, leak: float = 0.0):
@@ -25,7 +25,7 @@ def findings(random: np.random.Generator, cases: int = 12, workers: int = 2, mem
             ids = np.concatenate([np.arange(members) + worker * members, held_out])
             trials.append(Trial(worker, scores, is_member, np.zeros(2 * members, int), ids))
         for fpr, counts in zip(FPRS, counted(*pooled(trials)), strict=True):
-            yield Finding("any", str(case), f"tpr_at_fpr_{fpr:g}", None, fpr, counts=counts)
+            yield AttackFinding("any", str(case), f"tpr_at_fpr_{fpr:g}", None, fpr, counts=counts)
 
 
 def test_attacks_without_a_leak_prove_nothing():
@@ -57,9 +57,9 @@ def test_the_limits_are_the_rates_that_just_fit_the_count(count, of):
 
 
 def test_only_whole_findings_with_counts_prove_anything():
-    some = Finding("any", "", "tpr_at_fpr_0.1", 1.0, 0.1, counts=Counts(100, 100, 10, 100))
+    some = AttackFinding("any", "", "tpr_at_fpr_0.1", 1.0, 0.1, counts=Counts(100, 100, 10, 100))
     assert proven([some], 0.0)[1] == "any"
-    assert proven([Finding("any", "", "auc", 1.0, 0.5, 0.9, 1.0)], 0.0) is None
-    assert proven([Finding("any", CONTROL, "tpr_at_fpr_0.1", 1.0, counts=some.counts)], 0.0) is None
+    assert proven([AttackFinding("any", "", "auc", 1.0, 0.5, 0.9, 1.0)], 0.0) is None
+    assert proven([AttackFinding("any", CONTROL, "tpr_at_fpr_0.1", 1.0, counts=some.counts)], 0.0) is None
     # Each rate that was tried makes chance more likely.
     assert proven([some] * 9, 0.0)[0] < proven([some], 0.0)[0]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import layout
-from degan.data.folder.tree import File, Folder
+from degan.data.folder.tree import Folder, ImageFile
 from degan.data.guesses import Guesses
 from degan.data.history import Rules
 from degan.settings.schema.data import Data
@@ -85,6 +85,6 @@ def test_any_names_become_distinct_folders_that_are_read_as_classes(names):
         assert not re.search(r'[/\\:*?"<>|;\x00-\x1f]', folder) and not SPLIT.search(folder)
 
     root = Path("root")
-    inner = [Folder(root, name, name, [File(f"{name}/0.png", name.encode(), 0, 0, 0, 0, 0)]) for name in folders]
+    inner = [Folder(root, name, name, [ImageFile(f"{name}/0.png", name.encode(), 0, 0, 0, 0, 0)]) for name in folders]
     tree = Folder(root, "", "", folders=inner)
     assert layout.find(tree, LeftOut(), Data(name="folder"), Rules.CURRENT, Guesses()).names == folders

@@ -10,11 +10,11 @@ import torch
 import config
 from degan import models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.artifacts.mixture import Member, Mixture, write
-from degan.storage.runs.attacks import FILE, Finding, read_findings, write_findings
+from degan.storage.artifacts.mixture import Mixture, MixtureMember, write
+from degan.storage.runs.attacks import FILE, AttackFinding, read_findings, write_findings
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.lines import read_lines
-from degan.utils.atomic import write_whole
+from degan.utils.atomic import write_atomically
 from tests.support.cells import experiment
 from tests.support.deaths import at_each_operation
 
@@ -26,7 +26,7 @@ def anew(folder):
 
 def test_a_file_is_the_old_or_the_new_one(tmp_path):
     path = tmp_path / "file"
-    deaths = at_each_operation(lambda: path.write_text("old"), lambda: write_whole(path, "new"))
+    deaths = at_each_operation(lambda: path.write_text("old"), lambda: write_atomically(path, "new"))
     found = [path.read_text() for _ in deaths]
     assert found[0] == "old" and set(found) == {"old", "new"}
 
@@ -36,7 +36,7 @@ def test_a_mixture_is_the_old_or_the_new_one(tmp_path):
     network = models.build(settings.model, (2,))[0].state_dict()
 
     def mix(generation):
-        write(run / "w1", [Member(0.5, 1, place, generation, network) for place in (0, 1)], (2,), cell=1)
+        write(run / "w1", [MixtureMember(0.5, 1, place, generation, network) for place in (0, 1)], (2,), cell=1)
 
     def begin():
         anew(run)
@@ -75,7 +75,7 @@ def test_the_lines_before_a_resume_stay(tmp_path):
 
 def test_the_findings_of_other_attacks_stay(tmp_path):
     def finding(kind):
-        return Finding(kind, "", "auc", 0.5)
+        return AttackFinding(kind, "", "auc", 0.5)
 
     def begin():
         (tmp_path / FILE).unlink(missing_ok=True)

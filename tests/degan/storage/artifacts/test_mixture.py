@@ -8,7 +8,7 @@ import torch
 import config
 from config import UsageError
 from degan import models
-from degan.storage.artifacts.mixture import BEST, Member, Mixture, best_cell, write, write_best
+from degan.storage.artifacts.mixture import BEST, Mixture, MixtureMember, best_cell, write, write_best
 from tests.support.cells import experiment
 
 
@@ -31,16 +31,16 @@ def drawn(run, cell: int | None = None) -> list[float]:
 
 
 def test_two_generators_of_one_cell_and_generation_stay_apart(run):
-    members = [Member(0.3, 1, 0, 7, generator(0.25)), Member(0.7, 1, 1, 7, generator(0.5))]
+    members = [MixtureMember(0.3, 1, 0, 7, generator(0.25)), MixtureMember(0.7, 1, 1, 7, generator(0.5))]
     write(run / "w1", members, (2,), score=3.0, cell=1)
     assert drawn(run, 1) == [0.25] * 3 + [0.5] * 7
 
 
 def test_a_generation_that_is_trained_again_has_its_new_weights(run):
     for value in (0.25, 0.5):
-        write(run / "w1", [Member(1.0, 1, 0, 7, generator(value))], (2,), cell=1)
+        write(run / "w1", [MixtureMember(1.0, 1, 0, 7, generator(value))], (2,), cell=1)
     assert drawn(run, 1) == [0.5] * 10
-    write(run / "w1", [Member(1.0, 1, 0, 8, generator(0.75))], (2,), cell=1)
+    write(run / "w1", [MixtureMember(1.0, 1, 0, 8, generator(0.75))], (2,), cell=1)
     assert [path.name for path in (run / "w1" / "mixture").iterdir()] == ["1-0-8.safetensors"]
 
 
@@ -48,7 +48,7 @@ def test_the_best_cell_is_that_with_the_lowest_score(run):
     with pytest.raises(UsageError, match="mode.name: cellular"):
         best_cell(run)
     for cell, score in ((0, None), (1, 9.0), (2, 2.5), (3, 4.0)):
-        write(run / f"w{cell}", [Member(1.0, cell, 0, 1, generator(cell / 4))], (2,), score=score, cell=cell)
+        write(run / f"w{cell}", [MixtureMember(1.0, cell, 0, 1, generator(cell / 4))], (2,), score=score, cell=cell)
     write_best(run)
     assert best_cell(run) == 2 and "mixture: w2/mixture.yaml" in (run / BEST).read_text()
     assert drawn(run) == [0.5] * 10
@@ -64,7 +64,7 @@ def test_the_best_cell_is_that_with_the_lowest_score(run):
     ],
 )
 def test_a_list_that_was_changed_by_hand_is_one_line(run, old, new):
-    write(run / "w1", [Member(1.0, 1, 0, 7, generator(0.5))], (2,), score=3.0, cell=1)
+    write(run / "w1", [MixtureMember(1.0, 1, 0, 7, generator(0.5))], (2,), score=3.0, cell=1)
     path = run / "w1" / "mixture.yaml"
     path.write_text(path.read_text().replace(old, new))
     with pytest.raises(UsageError, match=f"^{path} "):

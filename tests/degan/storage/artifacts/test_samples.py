@@ -23,7 +23,7 @@ from degan.data.base import Batch
 from degan.settings.schema.models import OwnModel
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.image_grids import save_png, to_uint8
-from degan.storage.artifacts.samples import Samples, write_array, write_folder, write_grid
+from degan.storage.artifacts.samples import SampleStream, write_array, write_folder, write_grid
 from degan.storage.artifacts.saved import Saved
 
 WRITERS = {"x.png": write_grid, "x.npz": write_array, "x": write_folder}
@@ -38,7 +38,7 @@ def unlabelled(tensor: torch.Tensor) -> Batch:
     return Batch(tensor, torch.zeros(len(tensor), dtype=torch.int64))
 
 
-def made(tensor: torch.Tensor, batch: int = 4, then: BaseException | None = None) -> Samples:
+def made(tensor: torch.Tensor, batch: int = 4, then: BaseException | None = None) -> SampleStream:
     """Samples in batches; an error comes in the place of the last batch."""
 
     def batches():
@@ -48,7 +48,7 @@ def made(tensor: torch.Tensor, batch: int = 4, then: BaseException | None = None
             raise then
         yield last
 
-    return Samples(len(tensor), tuple(tensor.shape[1:]), batches())
+    return SampleStream(len(tensor), tuple(tensor.shape[1:]), batches())
 
 
 def content(folder: Path) -> dict[str, bytes]:
@@ -103,7 +103,7 @@ def test_points_are_an_array_or_a_plot(tmp_path):
 
 
 def test_names_sort_as_numbers(tmp_path):
-    many = Samples(10**7, SHAPE, iter([unlabelled(images(1))]))
+    many = SampleStream(10**7, SHAPE, iter([unlabelled(images(1))]))
     write_folder(tmp_path, many)
     assert [path.name for path in tmp_path.iterdir()] == ["0000000.png"]
 
@@ -123,7 +123,7 @@ def test_files_are_readable_as_the_umask_has_it(tmp_path, umask):
 def test_an_array_is_written_in_bounded_memory(tmp_path):
     batch, count = unlabelled(images(64, (1, 64, 64))), 64 * 60
     tracemalloc.start()
-    write_array(tmp_path / "x.npz", Samples(count, (1, 64, 64), (batch for _ in range(60))))
+    write_array(tmp_path / "x.npz", SampleStream(count, (1, 64, 64), (batch for _ in range(60))))
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     # All of it is 15.7 MB; the floats of a batch are 1 MB.
@@ -137,7 +137,7 @@ def test_a_folder_is_written_in_bounded_memory(tmp_path, monkeypatch):
     for batches, turn in itertools.product(peaks, range(3)):
         folder = tmp_path / f"{batches}-{turn}"
         tracemalloc.start()
-        write_folder(folder, Samples(50 * batches, (1, 1, 1), (batch for _ in range(batches))))
+        write_folder(folder, SampleStream(50 * batches, (1, 1, 1), (batch for _ in range(batches))))
         peaks[batches].append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     # A hundred bytes a picture would be 190 kB.
@@ -204,7 +204,7 @@ def test_a_disk_that_is_too_small_is_one_line_at_once(tmp_path, monkeypatch, nam
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage(10**9, 10**9 - 10**6, 10**6))
     with pytest.raises(UsageError, match=r" 0.0 GB .*--count"):
-        WRITERS[name](tmp_path / name, Samples(4 * 10**6, SHAPE, batches()))
+        WRITERS[name](tmp_path / name, SampleStream(4 * 10**6, SHAPE, batches()))
     assert len(drawn) == 1 and content(tmp_path) == {}
     WRITERS[name](tmp_path / name, made(images(9)))
 
@@ -212,7 +212,7 @@ def test_a_disk_that_is_too_small_is_one_line_at_once(tmp_path, monkeypatch, nam
 @pytest.mark.parametrize(("shape", "most"), [(SHAPE, 165 * 166), ((3, 64, 64), 145 * 146), ((2,), 1_000_000)])
 def test_a_grid_has_no_more_samples_than_a_viewer_opens(tmp_path, shape, most):
     with pytest.raises(UsageError, match=f"--count {most + 1}: .* {most};.*FILE.npz"):
-        write_grid(tmp_path / "x.png", Samples(most + 1, shape, iter(())))
+        write_grid(tmp_path / "x.png", SampleStream(most + 1, shape, iter(())))
     assert content(tmp_path) == {} and samples.MAX_GRID_PIXELS == Image.MAX_IMAGE_PIXELS
 
 
@@ -220,7 +220,7 @@ def test_a_grid_has_no_more_samples_than_a_viewer_opens(tmp_path, shape, most):
 def test_the_largest_grid_has_no_more_pixels_than_a_viewer_opens(tmp_path, monkeypatch, places):
     monkeypatch.setattr(samples, "MAX_GRID_PIXELS", places * 57 * 57)
     with pytest.raises(UsageError) as caught:
-        write_grid(tmp_path / "x.png", Samples(100, SHAPE, iter(())))
+        write_grid(tmp_path / "x.png", SampleStream(100, SHAPE, iter(())))
     most = int(re.search(r"at most (\d+)", str(caught.value))[1])
     sizes = []
     for count in (most, most + 1):

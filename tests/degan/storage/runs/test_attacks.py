@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from degan.storage.runs.attacks import CONTROL, FILE, Counts, Finding, as_line, read_findings, success, write_findings
+from degan.storage.runs.attacks import (
+    CONTROL,
+    FILE,
+    AttackFinding,
+    Counts,
+    as_line,
+    read_findings,
+    success,
+    write_findings,
+)
 from degan.storage.runs.folder import read_run
 
-CURVE = Finding("threshold", "", "roc", None, step=3, points=((0.1, 0.5), (1.0, 1.0)))
+CURVE = AttackFinding("threshold", "", "roc", None, step=3, points=((0.1, 0.5), (1.0, 1.0)))
 
 
 def test_findings_come_back_as_they_were(tmp_path):
-    found = [CURVE, Finding("threshold", "last round", "auc", 0.75, 0.5, 0.7, 0.8, 3, 2, "cat")]
-    found.append(Finding("threshold", "", "tpr_at_fpr_0.1", 0.75, 0.1, counts=Counts(75, 100, 10, 100)))
+    found = [CURVE, AttackFinding("threshold", "last round", "auc", 0.75, 0.5, 0.7, 0.8, 3, 2, "cat")]
+    found.append(AttackFinding("threshold", "", "tpr_at_fpr_0.1", 0.75, 0.1, counts=Counts(75, 100, 10, 100)))
     write_findings(tmp_path, "threshold", found)
     assert read_findings(tmp_path) == (found, 0)
     assert as_line(CURVE) == (
@@ -47,12 +56,12 @@ def test_damaged_lines_are_counted(tmp_path, line):
 
 def test_the_success_is_the_largest_auc_of_all_workers():
     found = [
-        Finding("threshold", "", "auc", 0.6),
-        Finding("threshold", "last round", "auc", 0.7),
-        Finding("threshold", CONTROL, "auc", 0.8),
-        Finding("threshold", "", "auc", 0.9, sender=1),
-        Finding("threshold", "", "auc", 0.9, label="7"),
-        Finding("lira", "", "auc", 0.95),
+        AttackFinding("threshold", "", "auc", 0.6),
+        AttackFinding("threshold", "last round", "auc", 0.7),
+        AttackFinding("threshold", CONTROL, "auc", 0.8),
+        AttackFinding("threshold", "", "auc", 0.9, sender=1),
+        AttackFinding("threshold", "", "auc", 0.9, label="7"),
+        AttackFinding("lira", "", "auc", 0.95),
     ]
     assert success(found) == found[1] and success(found, "lira") == found[5]
     assert success(found, "linkability", "top_1") is None

@@ -9,7 +9,7 @@ import os
 import pytest
 
 from degan.cli.record import main as record_command
-from degan.storage.runs.audit_log import Record
+from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.lines import read_lines
 
 # As the first release wrote them.
@@ -25,7 +25,7 @@ def sums(path):
 
 
 def test_each_message_is_in_the_file_at_once(tmp_path):
-    record = Record(tmp_path / "sent.jsonl", "a")
+    record = AuditLog(tmp_path / "sent.jsonl", "a")
     record.note("part", "all", "weights", b"abc", header_bytes=10)
     record.note("lease", "all", "a heartbeat", b"x")
     record.note("part", "all", "weights", memoryview(b"defg").cast("f"))
@@ -36,7 +36,7 @@ def test_each_message_is_in_the_file_at_once(tmp_path):
 
 def test_heartbeats_add_one_line_a_day(tmp_path):
     day = datetime.date(2026, 1, 1)
-    record = Record(tmp_path / "sent.jsonl", "a", lambda: day)
+    record = AuditLog(tmp_path / "sent.jsonl", "a", lambda: day)
     sizes = []
     for beats in (1, 10, 1000):
         day += datetime.timedelta(days=1)
@@ -51,7 +51,7 @@ def test_heartbeats_add_one_line_a_day(tmp_path):
 def test_writers_keep_each_others_lines_and_pass_half_a_line(tmp_path):
     path = tmp_path / "sent.jsonl"
     path.write_text(STORED + '{"day": "20')
-    first, second = Record(path, "a"), Record(path, "b")
+    first, second = AuditLog(path, "a"), AuditLog(path, "b")
     for record in (first, second, first):
         record.note("part", "all", "weights", b"x")
     first.close(), second.close()
@@ -61,7 +61,7 @@ def test_writers_keep_each_others_lines_and_pass_half_a_line(tmp_path):
 
 @pytest.mark.parametrize("harm", [os.remove, lambda path: os.truncate(path, 0)], ids=["deleted", "truncated"])
 def test_a_lost_file_gets_the_lines_of_the_day_again(tmp_path, harm):
-    record = Record(tmp_path / "sent.jsonl", "a")
+    record = AuditLog(tmp_path / "sent.jsonl", "a")
     record.note("hello", "all", "", b"x")
     record.note("part", "all", "", b"x")
     harm(record.path)
@@ -71,7 +71,7 @@ def test_a_lost_file_gets_the_lines_of_the_day_again(tmp_path, harm):
 
 
 def test_a_message_that_was_not_recorded_is_not_counted_later(tmp_path, monkeypatch):
-    record = Record(tmp_path / "sent.jsonl", "a")
+    record = AuditLog(tmp_path / "sent.jsonl", "a")
     record.note("part", "all", "", b"a")
     with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
         patched.setattr(os, "pwrite", lambda *given: 0)

@@ -27,7 +27,7 @@ with lock.held(pathlib.Path(sys.argv[1]), print):
 @pytest.fixture
 def said(monkeypatch):
     """The warnings; a start that is refused does not wait."""
-    monkeypatch.setattr(lock, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(lock, "LOCK_RETRY_S", 0.0)
     return []
 
 
@@ -71,7 +71,7 @@ def test_the_folder_of_a_killed_process_is_free_at_once(tmp_path, said):
 
 def test_a_lock_on_a_file_that_the_holder_before_removed_is_none(tmp_path, said, monkeypatch):
     """Two starts right after the end of a third: one has opened the old file, the other makes a new one."""
-    monkeypatch.setattr(lock, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(lock, "LOCK_RETRY_S", 10.0)
     run, files, real = tmp_path / "mine", [], fcntl.flock
 
     def flock(file, how):

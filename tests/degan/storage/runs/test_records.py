@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from degan.storage.runs import facts, renamed_keys
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 from launch.local.folder import RunFolder
-from launch.status.progress import Board
+from launch.status.progress import ProgressBoard
 
 
 def test_old_keys_are_read_as_todays():
     line = {"step": 1, "strikes": {"2": 3}, "muted": [2], "dropped": {"muted": 4, "stale": 1}}
     before = json.dumps(line)
-    assert renamed_keys.in_todays_words(line) == {
+    assert renamed_keys.with_current_keys(line) == {
         "step": 1,
         "offences": {"2": 3},
         "banned": [2],
@@ -28,11 +28,11 @@ def test_old_keys_are_read_as_todays():
     }
     assert json.dumps(line) == before, "the line itself stays"
     # In a line with both words today's word counts.
-    assert renamed_keys.in_todays_words({"strikes": 1, "offences": 2}) == {"offences": 2}
+    assert renamed_keys.with_current_keys({"strikes": 1, "offences": 2}) == {"offences": 2}
 
 
 def test_a_record_knows_only_todays_words():
-    worker = Worker(0)
+    worker = WorkerRecord(0)
     for step, gone in ((1, []), (2, [2])):
         assert worker.add({"step": step, "strikes": {"2": 5 * step, "3": 0}, "muted": gone, "dropped": {"muted": step}})
     assert facts.offences(worker) == {"2": 10} and facts.banned(worker) == ["2"] and worker.dropped == {"banned": 2}
@@ -41,9 +41,9 @@ def test_a_record_knows_only_todays_words():
 
 @pytest.mark.parametrize("line", [{}, {"step": None}, {"step": -1}, {"step": 1.5}, {"step": "1"}, {"step": True}])
 def test_a_line_without_a_step_is_refused(line):
-    records = Records({0: Worker(0)})
+    records = Records({0: WorkerRecord(0)})
     assert not records.workers[0].add(line) and not records.add_metric({**line, "worker": 0, "metric": "accuracy"})
-    assert records == Records({0: Worker(0)})
+    assert records == Records({0: WorkerRecord(0)})
 
 
 def test_a_list_is_a_value_too():
@@ -56,7 +56,7 @@ def test_a_list_is_a_value_too():
 
 
 def test_dropped_messages_without_late_answers_that_are_counted_apart():
-    worker = Worker(0)
+    worker = WorkerRecord(0)
     worker.add({"step": 1, "dropped": {"late": 2, "stale": 3}})
     assert facts.dropped(worker) == 5
     worker.add({"step": 2, "dropped": {"late": 2, "stale": 3}, "late": 2})
@@ -74,7 +74,7 @@ def test_a_run_that_is_followed_has_the_records_of_one_that_is_read_whole(lines,
     path = tmp_path_factory.mktemp("run")
     (path / "w0").mkdir()
     worker = SimpleNamespace(number=0, stats=Tail(path / "w0" / "stats.jsonl"), state=lambda seen: str(seen))
-    board = Board(RunFolder(path), [worker], 20)
+    board = ProgressBoard(RunFolder(path), [worker], 20)
     for some in (lines[:at], lines[at:]):
         for file, rows in (
             (path / "w0" / "stats.jsonl", some),

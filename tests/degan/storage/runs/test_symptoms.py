@@ -7,13 +7,13 @@ import pytest
 import config
 from degan.storage.runs import symptoms
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import Records, Worker
+from degan.storage.runs.records import Records, WorkerRecord
 
 UNEVEN = "data.split.kind=dirichlet"
 
 
 def records_of(steps=1000, d_loss=lambda step: 1.0, values=None, batches=1, **more) -> Records:
-    records = Records({0: Worker(0)})
+    records = Records({0: WorkerRecord(0)})
     for step in range(10, steps + 1, 10):
         records.workers[0].add({"step": step, "images": 16 * batches * step, "d_loss": d_loss(step), **more})
     for name, value in (values or {}).items():
@@ -92,7 +92,7 @@ def test_the_value_of_an_earlier_leader_does_not_count():
 
 def test_no_golden_run_has_a_symptom():
     paths = (Path(__file__).parents[3] / "golden").rglob("metrics.jsonl")
-    runs = [read_run(path.parent, has_pictures=False) for path in paths]
+    runs = [read_run(path.parent, with_images=False) for path in paths]
     assert runs and not [run.folder for run in runs if symptoms.of_run(run, run.experiment)]
 
 

@@ -431,7 +431,7 @@ def test_a_full_disk_declines_until_there_is_room(study, monkeypatch):
 
     study.serve(*"ab")
     with monkeypatch.context() as patch:
-        patch.setattr(admission, "write_whole", no_room)
+        patch.setattr(admission, "write_atomically", no_room)
         patch.setattr(ServiceFolder, "save", no_room)
         study.submit()
         assert (study.states(1), study.reason(1)) == ("declined declined unseen", inbox.DISK_FULL)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from peers.types import Slice
 from peers.vectors.partition import Schedule
-from peers.vectors.screen import FORGIVING, KNOWN, WINDOW, Screen
+from peers.vectors.update_filter import FORGIVING, KNOWN, WINDOW, UpdateFilter
 from tests.support.fleets import term
 
 PART = Slice(0, 8)
@@ -28,7 +28,7 @@ def warm(screen, workers=3, rounds=WINDOW, norm=1.0):
 
 
 def test_a_term_far_longer_than_usual_is_left_out():
-    screen = warm(Screen(0, factor=10))
+    screen = warm(UpdateFilter(0, factor=10))
     assert screen.usable(PART, terms(1, 9.9, 1)) == {0, 1, 2}
     assert screen.usable(PART, terms(1, 10.5, 1)) == {0, 2}
     assert screen.counts == {"gated": 1}
@@ -36,40 +36,40 @@ def test_a_term_far_longer_than_usual_is_left_out():
 
 
 def test_nothing_is_gated_before_enough_is_known():
-    screen = Screen(0, factor=10)
+    screen = UpdateFilter(0, factor=10)
     for round in range(KNOWN // 2):
         assert screen.usable(PART, terms(1, 1000)) == {0, 1}, round
-    screen = warm(Screen(0, factor=10), workers=2, rounds=KNOWN // 2)
+    screen = warm(UpdateFilter(0, factor=10), workers=2, rounds=KNOWN // 2)
     assert screen.usable(PART, terms(1, 1000)) == {0}
 
 
 def test_each_part_has_a_measure_of_its_own():
-    screen = warm(Screen(0, factor=10))
+    screen = warm(UpdateFilter(0, factor=10))
     assert screen.usable(Slice(8, 16), terms(1, 1000, 1)) == {0, 1, 2}
 
 
 def test_a_change_of_all_norms_is_no_offence():
-    screen = warm(Screen(0, factor=10))
+    screen = warm(UpdateFilter(0, factor=10))
     assert screen.usable(PART, terms(100, 100, 100)) == {0, 1, 2}
     # One of two workers cannot tell which of them is wrong.
-    screen = warm(Screen(0, factor=10), workers=2)
+    screen = warm(UpdateFilter(0, factor=10), workers=2)
     assert screen.usable(PART, terms(1, 100)) == {0}
 
 
 def test_a_lone_sender_is_not_screened():
-    screen = warm(Screen(0, factor=10), workers=1)
+    screen = warm(UpdateFilter(0, factor=10), workers=1)
     assert screen.usable(PART, terms(1e6)) == {0}
 
 
 def test_silence_is_no_measure():
-    screen = Screen(0, factor=10)
+    screen = UpdateFilter(0, factor=10)
     for _ in range(WINDOW):
         screen.usable(PART, terms(0, 0, 0))
     assert screen.usable(PART, terms(0, 1, 0)) == {0, 1, 2}
 
 
 def test_our_own_norms_are_a_measure_for_terms_one_by_one():
-    screen = Screen(0, factor=10, is_alike=False)
+    screen = UpdateFilter(0, factor=10, is_alike=False)
     for _ in range(KNOWN):
         screen.note_own(PART, 1.0)
     assert screen.usable(PART, [term(1, "a", 50.0)]) == set()
@@ -78,14 +78,14 @@ def test_our_own_norms_are_a_measure_for_terms_one_by_one():
 
 
 def test_a_non_finite_term_is_left_out_with_the_gate_off_too():
-    screen = Screen(0)
+    screen = UpdateFilter(0)
     assert screen.usable(PART, terms(1, math.nan, math.inf, 1e30)) == {0, 3}
     assert screen.counts == {"not_finite": 2}
 
 
 def test_a_sender_is_banned_after_so_many_offences_and_that_is_logged_once():
     lines = []
-    screen = Screen(0, most_offences=3, log=lines.append)
+    screen = UpdateFilter(0, most_offences=3, log=lines.append)
     for _ in range(3):
         assert screen.usable(PART, terms(1, math.nan)) == {0}
     assert screen.usable(PART, terms(1, 1)) == {0}
@@ -99,7 +99,7 @@ def test_a_sender_is_banned_after_so_many_offences_and_that_is_logged_once():
 
 @pytest.mark.parametrize(("every", "is_banned"), [(10, True), (FORGIVING + 1, False), (100, False)])
 def test_a_ban_needs_a_rate_of_offences_and_no_sum(every, is_banned):
-    screen = warm(Screen(0, factor=10, most_offences=10))
+    screen = warm(UpdateFilter(0, factor=10, most_offences=10))
     for round in range(1, 2_001):
         screen.usable(PART, terms(1, 100 if round % every == 0 else 1, 1))
     assert screen.stats()["banned"] == [1] * is_banned
@@ -108,7 +108,7 @@ def test_a_ban_needs_a_rate_of_offences_and_no_sum(every, is_banned):
 
 def test_the_bound_follows_the_spread_of_the_norms():
     random = np.random.default_rng(0)
-    even, uneven = Screen(0, factor=10, most_offences=10), Screen(0, factor=10, most_offences=10)
+    even, uneven = UpdateFilter(0, factor=10, most_offences=10), UpdateFilter(0, factor=10, most_offences=10)
     for _ in range(500):
         even.usable(PART, terms(*np.exp(0.1 * random.standard_normal(4))))
         # A tenth of these norms is more than ten times the median.
@@ -118,7 +118,7 @@ def test_the_bound_follows_the_spread_of_the_norms():
 
 
 def test_senders_below_half_do_not_move_the_bound():
-    screen = warm(Screen(0, factor=10), workers=5)
+    screen = warm(UpdateFilter(0, factor=10), workers=5)
     large = 1.0
     for _ in range(WINDOW):
         # Two of five send what has just passed, and a little more.
@@ -129,7 +129,7 @@ def test_senders_below_half_do_not_move_the_bound():
 
 
 def test_refused_messages_are_offences_and_zero_never_bans():
-    screen, alike = Screen(0, most_offences=2, is_alike=False), Screen(0, most_offences=2)
+    screen, alike = UpdateFilter(0, most_offences=2, is_alike=False), UpdateFilter(0, most_offences=2)
     for _ in range(2):
         screen.note_refused(1, "a")
         alike.note_refused(1, "a")
@@ -137,7 +137,7 @@ def test_refused_messages_are_offences_and_zero_never_bans():
     # Where all decide alike, offences that only one worker may have seen are counted, and ban nobody.
     assert alike.usable(PART, terms(1, 1)) == {0, 1}
     assert alike.stats() == {"offences": {"1": 2}, "banned": []}
-    patient = Screen(0, most_offences=0)
+    patient = UpdateFilter(0, most_offences=0)
     for _ in range(100):
         patient.note_refused(1, "a")
     assert patient.usable(PART, terms(1, 1)) == {0, 1}
@@ -145,11 +145,11 @@ def test_refused_messages_are_offences_and_zero_never_bans():
 
 
 def test_our_own_offences_stay_behind_in_another_incarnation():
-    screen = Screen(0, most_offences=1)
+    screen = UpdateFilter(0, most_offences=1)
     screen.usable(PART, [term(0, "", math.nan), term(1, "a", math.nan)])
     schedule = Schedule(16, 2)
     arrays, offences = screen.state(schedule, ())
-    again, other = Screen(0, most_offences=1), Screen(2, most_offences=1)
+    again, other = UpdateFilter(0, most_offences=1), UpdateFilter(2, most_offences=1)
     again.load_state(schedule, arrays, offences)
     other.load_state(schedule, arrays, offences)
     assert again.stats()["offences"] == {"1": 1}
@@ -164,7 +164,7 @@ ROUNDS = st.lists(st.tuples(st.integers(0, 3), st.lists(NORMS, min_size=4, max_s
 def test_a_worker_that_takes_over_a_state_decides_as_its_giver(before, after):
     schedule = Schedule(16, 4)
     slices = schedule.slices
-    giver, joiner = Screen(0, 10, 5), Screen(9, 10, 5)
+    giver, joiner = UpdateFilter(0, 10, 5), UpdateFilter(9, 10, 5)
     for part, norms in before:
         giver.usable(slices[part], terms(*norms))
     arrays, offences = giver.state(schedule, (1, 2, 4))

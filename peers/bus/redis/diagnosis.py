@@ -80,7 +80,7 @@ class Cause(NamedTuple):
 
 
 # Keyed by a regular expression over the server's error. The first match wins.
-COMPLAINTS = {
+SERVER_ERRORS = {
     "^DENIED|protected mode": Cause(
         "it is in protected mode: without a password it accepts only local connections",
         "run redis-cli CONFIG SET requirepass PASSWORD there, and write redis://:PASSWORD@host:port in {urls}",
@@ -187,7 +187,7 @@ COMPLAINTS = {
 _NO_TLS = Cause("it does not speak TLS there", "{start_with_tls}, or write redis:// in {urls}", code="no_tls")
 _OTHER_CA = "{new_files}, all of one CA"
 # Keyed by a regular expression over the error's type, errno name and text, including OpenSSL's alert name.
-SILENCES = {
+CONNECTION_ERRORS = {
     "CERTIFICATE_REQUIRED": Cause(
         "it requires a client certificate, and this worker has none",
         "put a certificate and its key into {access}",
@@ -259,9 +259,9 @@ def quote(error: BaseException | str) -> str:
 
 
 def known_cause(error: BaseException | str) -> Cause | None:
-    """Return the cause of a server's error, or None if it is not in `COMPLAINTS`."""
+    """Return the cause of a server's error, or None if it is not in `SERVER_ERRORS`."""
     words = quote(error)
-    return next((cause.worded() for pattern, cause in COMPLAINTS.items() if re.search(pattern, words)), None)
+    return next((cause.worded() for pattern, cause in SERVER_ERRORS.items() if re.search(pattern, words)), None)
 
 
 def is_retryable(error: redis.RedisError) -> bool:
@@ -308,7 +308,7 @@ def cause_of(error: BaseException, url: str, access: Access) -> Cause:
                 fix = f"for a provider's Redis, use its host name and add its CA: ?ssl_ca_certs=FILE; else {fix}"
             return Cause(f"its certificate is refused: {why} ({one.verify_message})", fix, code="other_ca")
     words = " ".join(map(_in_words, errors))
-    for pattern, cause in SILENCES.items():
+    for pattern, cause in CONNECTION_ERRORS.items():
         if re.search(pattern, words):
             return cause.worded()
     if any(isinstance(one, ssl.SSLError) and not isinstance(one, ssl.SSLEOFError) for one in errors):

@@ -29,7 +29,7 @@ from typing import Any
 
 import numpy as np
 
-from peers.types import Received, Slice
+from peers.types import PeerMessage, Slice
 from peers.vectors.partition import Schedule
 
 WINDOW = 64
@@ -43,7 +43,7 @@ LARGEST_RATIO = 1e6
 MOST = float(np.finfo(np.float32).max)
 
 
-class Screen:
+class UpdateFilter:
     """One worker's norm gate and violation counts. Only `note_refused` is thread-safe.
 
     Args:
@@ -94,7 +94,7 @@ class Screen:
     def is_gating(self) -> bool:
         return self._factor > 0
 
-    def usable(self, part: Slice, terms: Sequence[Received], is_gated: bool = True) -> set[int]:
+    def usable(self, part: Slice, terms: Sequence[PeerMessage], is_gated: bool = True) -> set[int]:
         """Return the senders whose contribution to a part is accepted.
 
         Args:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from peers.types import Buffer, Entry, Lease, Posted, Sought
+from peers.types import Buffer, Lease, PostedRound, RoundQuery, StreamEntry
 
 
 class Bus(Protocol):
@@ -104,7 +104,7 @@ class Bus(Protocol):
             BusError, LeaseExpiredError: as in `publish`.
         """
 
-    def look(self, sought: Mapping[int, Sought], timeout_s: float, reads_on: bool = True) -> dict[int, Posted]:
+    def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
         """Return the latest complete round in the requested range of each peer's board; block until any peer has one.
 
         A board has no cursor, so the next call returns the same rounds again. The payloads are views, as in `receive`.
@@ -119,7 +119,7 @@ class Bus(Protocol):
             BusError: the server does not respond; the next call retries.
         """
 
-    def expect(self, sought: Mapping[int, Sought]) -> None:
+    def expect(self, sought: Mapping[int, RoundQuery]) -> None:
         """Prefetch the rounds of the next `look`, so that they are transferred as soon as they are posted.
 
         Args:
@@ -129,7 +129,7 @@ class Bus(Protocol):
             BusError: as in `look`.
         """
 
-    def fetch(self, peer: int, sought: Sought, most_bytes: int) -> Posted | None:
+    def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         """Return the latest complete round in the requested range of a peer's board, or None, without blocking.
 
         Meant for a large state that is read once. Concurrent calls do not wait for each other. Requesting a single
@@ -181,7 +181,7 @@ class Bus(Protocol):
     def newest(self, peer: int, incarnation: str) -> int:
         """Return the number of the latest entry in a peer's outbox, or 0. Raises the same errors as `receive`."""
 
-    def receive(self, server: int, timeout_s: float) -> list[Entry]:
+    def receive(self, server: int, timeout_s: float) -> list[StreamEntry]:
         """Return the new entries of the followed peers on one server; block until there is one.
 
         The payloads are views: their memory is reused once no reference to the entries is left.
@@ -193,7 +193,7 @@ class Bus(Protocol):
             BusError: the server does not respond; the next call retries.
         """
 
-    def read_again(self, entry: Entry) -> None:
+    def read_again(self, entry: StreamEntry) -> None:
         """Rewind a stream so that `receive` returns this entry again. Call it from the thread that calls `receive`."""
 
     def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:

@@ -19,15 +19,15 @@ from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
 from degan.training.protocol import Learner
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import MessageError
 from peers.session.states import Vectors, read_state
 from peers.vectors.buffers import BufferPool
 
 
 def rebuild(
-    bus: Bus, settings: Experiment, build: Callable[[final_model.Form], Learner], warn: Callable[[str], None]
-) -> tuple[Learner, final_model.Form, list[str]] | None:
+    bus: Bus, settings: Experiment, build: Callable[[final_model.NetworkShape], Learner], warn: Callable[[str], None]
+) -> tuple[Learner, final_model.NetworkShape, list[str]] | None:
     """The mixture, and the seats whose generators are in it. Raises as `degan.runtime.final_model.rebuild`."""
     is_cellular = settings.mode.traits.evolves
     left = _left_by_seat(bus, settings, provenance.RESULT if is_cellular else BOARD)
@@ -58,7 +58,11 @@ def rebuild(
 
 
 def _of_bundle(
-    left: final_model.Left, fingerprint: bytes, form: final_model.Form, learner: Learner, mode: AtTheEnd
+    left: final_model.PublishedState,
+    fingerprint: bytes,
+    form: final_model.NetworkShape,
+    learner: Learner,
+    mode: AtTheEnd,
 ) -> tuple[Vectors, float]:
     """A site's generator, and its number of samples. Raises BundleError, MessageError."""
     given = {names.AVERAGE: names.size_of(learner.sizes, names.of_average(learner.sizes))}
@@ -71,7 +75,7 @@ def _of_bundle(
     return bundle.vectors, sum(bundle.counts)
 
 
-def _of_cell(left: final_model.Left, fingerprint: bytes, learner: Learner) -> Vectors:
+def _of_cell(left: final_model.PublishedState, fingerprint: bytes, learner: Learner) -> Vectors:
     """A cell's generator. Raises MessageError."""
     vectors = final_model.vectors_of(left, fingerprint, learner)[0]
     if not all(np.isfinite(vector).all() for vector in vectors.values()):
@@ -79,7 +83,7 @@ def _of_cell(left: final_model.Left, fingerprint: bytes, learner: Learner) -> Ve
     return {name: vectors[name] for name in names.of_average(learner.sizes)}
 
 
-def _left_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, final_model.Left]:
+def _left_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, final_model.PublishedState]:
     marks = final_model.of_experiment(bus, settings)
     known = {slot: one.provenance for slot, one in marks.items() if one.provenance}
     slots = provenance.by_seat(settings, known)

@@ -35,7 +35,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from peers.bus.door import Bus
+from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, DisagreementError, LeaseExpiredError, MessageError
 from peers.options import Options
 from peers.session.lease import LeaseKeeper, heartbeat_s

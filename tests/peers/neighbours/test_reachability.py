@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peers.neighbours.sides import Reachability
+from peers.neighbours.reachability import Reachability
 from peers.session.lease import ENDED
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.partial_exchange import PartCodec
-from peers.codecs.register import build
+from peers.codecs.registry import build
 
 
 def test_the_settings_offer_every_codec_by_the_name_that_builds_it():

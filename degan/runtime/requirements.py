@@ -21,7 +21,7 @@ LEADERS = 3  # The number of workers that may lead, where the settings name none
 
 
 @dataclass(frozen=True)
-class Needs:
+class Requirements:
     """Upper bounds on one worker's requirements, in bytes.
 
     Attributes:

@@ -138,7 +138,7 @@ def _dataset(given: Any, column: str | None = None) -> Any:
     return given
 
 
-def parted(item: Any, column: str | None = None) -> tuple[Any, Any]:
+def split_item(item: Any, column: str | None = None) -> tuple[Any, Any]:
     """Split an item into its sample and its label, which may be None.
 
     Raises:

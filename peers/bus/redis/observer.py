@@ -16,7 +16,7 @@ import redis
 
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.complaints import cause_of, explained
+from peers.bus.redis.diagnosis import cause_of, explained
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
@@ -29,7 +29,7 @@ MOST_AT_ONCE = 32
 
 
 @dataclass(frozen=True)
-class Sight:
+class NodeStatus:
     """A worker's status, as read from its node.
 
     Attributes:
@@ -37,8 +37,8 @@ class Sight:
         news: its latest statistics and metrics, as `degan.storage.runs.journal` publishes them; may be empty.
         used_bytes, limit_bytes: the used memory and the memory limit of its Redis; 0 for no limit.
         why: why the status could not be read; empty on success.
-        report: the value of `peers.bus.door.Bus.leave_report`; may be empty.
-        mark: the value of `peers.bus.door.Bus.mark_finished`; may be empty.
+        report: the value of `peers.bus.interface.Bus.leave_report`; may be empty.
+        mark: the value of `peers.bus.interface.Bus.mark_finished`; may be empty.
     """
 
     lease: Lease | None = None
@@ -50,7 +50,7 @@ class Sight:
     mark: bytes = b""
 
 
-class Visitor:
+class RunObserver:
     """Reads the status of all workers of a run.
 
     Args:
@@ -71,15 +71,15 @@ class Visitor:
             self._workers.setdefault(RedisUrl.of(url).far, []).append(worker)
         self._clients = {url: make_client(url, self._access) for url in self._workers}
 
-    def look(self) -> list[Sight]:
+    def look(self) -> list[NodeStatus]:
         """Return the status of all workers, in worker order."""
-        found: dict[int, Sight] = {}
+        found: dict[int, NodeStatus] = {}
         with ThreadPoolExecutor(min(MOST_AT_ONCE, len(self._clients))) as pool:
             for sights in pool.map(self._look_at, self._clients):
                 found.update(sights)
         return [found[worker] for worker in sorted(found)]
 
-    def _look_at(self, url: str) -> dict[int, Sight]:
+    def _look_at(self, url: str) -> dict[int, NodeStatus]:
         client = self._clients[url]
         workers = self._workers[url]
         keys = self._keys
@@ -88,14 +88,14 @@ class Visitor:
             kinds = keys.lease, keys.news, keys.report, keys.finished
             values = [client.mget([key_of(worker) for worker in workers]) for key_of in kinds]
         except redis.RedisError as error:
-            return dict.fromkeys(workers, Sight(why=f"{RedisUrl.of(url)}: {self._explained(error, url)}"))
+            return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explained(error, url)}"))
         memory = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
         found = {}
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
             opened = self._authenticator.open_lease(worker, lease)
             why = self._authenticator.strangers.get(worker, "")
             told, left = self._read(worker, keys.news(worker), news), self._read(worker, keys.report(worker), report)
-            found[worker] = Sight(opened, told, *memory, why, left, self._opened(keys.finished(worker), mark))
+            found[worker] = NodeStatus(opened, told, *memory, why, left, self._opened(keys.finished(worker), mark))
         return found
 
     def _explained(self, error: redis.RedisError, url: str) -> str:
