@@ -65,7 +65,7 @@ class Still:
     facts: dict[str, str] = {}
     losses = local_networks = ()
     sample_shape = (1, 28, 28)
-    classes, samples, rate = 10, 1, 0.0
+    classes, samples, rate, latent = 10, 1, 0.0, 0
     trained_modules: dict = {}
     starts_alike, own_pass, summed = True, None, None
 

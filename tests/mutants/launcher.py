@@ -83,7 +83,7 @@ MUTANTS = (
     Mutant(
         "a name of a run is a word of YAML",
         "launch/cluster/manifests.py",
-        " and text.lower() not in _WORDS_OF_YAML",
+        " and text.lower() not in _YAML_KEYWORDS",
         "",
         "tests/launch/cluster/test_compose.py::test_names_and_paths_that_yaml_would_read_as_something_else",
     ),

@@ -13,8 +13,7 @@ from rich.console import Console
 import config
 from degan.storage.runs import events, facts
 from degan.storage.runs.lines import Tail
-from degan.storage.runs.records import Records
-from degan.storage.runs.records import WorkerProcess as Record
+from degan.storage.runs.records import Records, WorkerRecord
 from degan.utils.logs import Log, dated
 from launch.local.fleet import WorkerProcess
 from launch.local.folder import RunFolder
@@ -198,7 +197,7 @@ PREDICTED = ("predicted_sent_bytes", "predicted_received_bytes")
 
 def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None = None, **changes) -> WorkerRow:
     """A row of eleven lines: 10 steps in 8 s over all, 9 steps in 3.6 s over the newest ten."""
-    record = Record(worker)
+    record = WorkerRecord(worker)
     line = {key: value for key, value in (STATS | changes).items() if key not in without}
     for step, ago_s in ((2, 8.0), *((step, 0.4 * (12 - step)) for step in range(3, 12))):
         assert record.add({"step": step, "time_s": line["time_s"] - ago_s})
@@ -365,7 +364,7 @@ ENDED = ((0, 5, "died"), (11, 60, "finished"))
 
 
 def test_numbers_stand_to_the_right_and_words_to_the_left():
-    rows = [WorkerRow(Record(n, [{"step": step}]), 60, Records(), state) for n, step, state in ENDED]
+    rows = [WorkerRow(WorkerRecord(n, [{"step": step}]), 60, Records(), state) for n, step, state in ENDED]
     columns = [table.WORKER, table.STATE, table.STEP]
     assert table.aligned(rows, columns).splitlines() == [
         "worker  state      step",
