@@ -11,6 +11,9 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+# The cause and the fix, where `independently` holds out nothing.
+NONE_DRAWN = "with an epsilon each patient is held out with probability 0.1, and none was; add more patients"
+
 
 def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
     """As `hold_out`, but each group's name alone decides, so that no patient moves another to a different part."""

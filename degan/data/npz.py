@@ -22,7 +22,7 @@ from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.extras import BY_CODE
 from degan.data.guesses import Guesses, name_repeating
 from degan.data.history import History, Rules, SampleRecord
-from degan.data.holdout import hold_out, independently
+from degan.data.holdout import NONE_DRAWN, hold_out, independently
 from degan.data.names import few, normal, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_of
 from degan.errors import DataError
@@ -154,7 +154,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     tested = [content for content, is_one in zip(contents, is_test, strict=True) if is_one]
     warnings += [*overlap.warnings(tested, trained, inherited, "test"), *overlap.of_patients(patients, is_test)]
     if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
-        raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; add some")
+        fix = NONE_DRAWN if data.is_private and not any(is_test) else "add some"
+        raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
 
     kind = FLOATS if images.dtype.kind == "f" else INTEGERS
     ranges = Ranges()

@@ -71,7 +71,10 @@ def outside(tests: Tests, note: str = "") -> Table | None:
         counts = [test.cases, test.patients, *[test.seen] * has_seen]
         results = [_estimate_cell(name, test.metrics.get(name)) for name in names]
         rows.append([site, MODELS[test.model], *map(text.count, counts), *results])
-    notes = [INTERVALS, "Left out: samples of patients whom the model has seen." * has_seen, note]
+    unnamed = "Without patient IDs, each sample counts as a patient." * any(
+        one.cases == one.patients for _, one in found
+    )
+    notes = [INTERVALS, unnamed, "Left out: samples of patients whom the model has seen." * has_seen, note]
     return Table(head, rows, "Tests without training", " ".join(filter(None, notes)), "stacked")
 
 

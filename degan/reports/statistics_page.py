@@ -85,6 +85,12 @@ def _total(count: int, summary: Summary) -> str:
     return f"{'≥' * is_lower_bound}{count:,}"
 
 
+def _patients(summary: Summary) -> str:
+    if summary.names_patients:
+        return _total(summary.patients, summary)
+    return "no IDs" if summary.sites == 1 else "not all have IDs"
+
+
 def _mean_of(feature: str, summary: Summary) -> str:
     index, shown = FEATURES.index(feature), [one for one in summary.classes if one.patients]
     # The patients of a class are rounded, and its samples are not.
@@ -122,7 +128,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     has_images = any(one.has_images for one in summaries)
     rows = [
         row("samples", lambda one: _total(one.samples, one)),
-        row("patients", lambda one: _total(one.patients, one) if one.names_patients else "no IDs"),
+        row("patients", _patients),
     ]
     if has_images:
         rows += [
@@ -198,6 +204,7 @@ def _notes(statistics: Statistics) -> Iterator[str]:
     if any(one.has_images for one in summaries):
         yield (
             "Intensities are those that the model gets, from 0 to 255; sites are compared within each class. "
+            "A class has the mean over its patients; classes, and the sites of a sum, are weighted by their samples. "
             "Histograms omit values that few patients have."
         )
     if others := [name for name, one in statistics.columns.items() if not one.has_images]:

@@ -147,7 +147,7 @@ class DatasetCard:
             "A patient with several images that the site's data does not name as one patient.",
             "What holds for many patients, such as the look of a class; the settings and the class names.",
             "A choice of generator, settings or set by measurements on the real images.",
-            "Whether the images are correct in their field. They show size, position and colour, not fine detail.",
+            "Whether the images are correct in their field. At best they show size, position and colour.",
         ]
         yield "It does not cover:"
         yield "\n".join(f"* {item}" for item in items)

@@ -35,7 +35,10 @@ from peers.errors import PeersError
 
 # In the checkpoint of a mixture: the sites whose generators it has.
 MEMBERS = "members"
-OFFER_AGAIN = "a site that has finished offers its result again by repeating its command"
+OFFER_AGAIN = (
+    "a site that has finished offers its result again when it repeats `degan join`, or, under `degan serve`, after "
+    "`degan report --experiment N`"
+)
 
 
 def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RESULT) -> None:
@@ -93,7 +96,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
 def _missing(settings: Experiment, votes: Vote) -> UsageError:
     kept = f"it keeps one for {settings.bus.keep_result_h:g} hours and until it restarts"
     if votes.agreed is None or len(votes.seats) == 1:
-        return UsageError(f"the relay has no final model of these settings; {kept}; {OFFER_AGAIN}")
+        return UsageError(f"the relay has no final model of {settings.name} with these settings; {kept}; {OFFER_AGAIN}")
     holders = " or ".join(votes.seats[votes.agreed])
     return UsageError(f"the relay lacks the model on which most sites agree; ask {holders} to repeat its command")
 

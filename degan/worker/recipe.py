@@ -13,6 +13,7 @@ import statistics
 import sys
 from typing import Any
 
+import msgspec
 import numpy as np
 
 import degan.settings
@@ -25,7 +26,7 @@ from degan.errors import UsageError, WeightsError
 from degan.models import pretrained
 from degan.research.privacy.gaussian import mu_of
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION
-from degan.settings.schema.data import Data
+from degan.settings.schema.data import Data, RunData
 from degan.settings.schema.models import RESNET, Pretrained
 from degan.settings.schema.modes import Mode
 from degan.settings.schema.modes.cellular import Cellular
@@ -178,7 +179,7 @@ def recipe(
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
     """
     plain = {"name": "new", "peers": workers, "data": {"name": "folder", **given}, "model": {"name": "projected"}}
-    folder = degan.settings.build(plain, False).data
+    folder = _data_of(plain, epsilon)
     whole = dataset(folder)
     found = whole.record(folder.name)
     source = whole.read("train")
@@ -186,7 +187,7 @@ def recipe(
     guessed = found.warnings
     if proposed:
         given = given | proposed
-        folder = degan.settings.build(plain | {"data": {"name": "folder", **given}}, False).data
+        folder = _data_of(plain | {"data": {"name": "folder", **given}}, epsilon)
         whole = dataset(folder)
         found = whole.record(folder.name)
         source = whole.read("train")
@@ -219,6 +220,12 @@ def recipe(
         blocks["run"] = blocks.get("run", {}) | {"evaluate_every": 0}
         warnings.append("a GAN's metrics need two training and two test images, so the file has evaluate_every: 0")
     return result | {"warnings": warnings, "proposed": proposed}
+
+
+def _data_of(plain: dict[str, Any], epsilon: float | None) -> Data:
+    """The data as the run reads it: an epsilon changes which patients are held out."""
+    data = degan.settings.build(plain, False).data
+    return data if epsilon is None else RunData(**msgspec.structs.asdict(data) | {"private": True})
 
 
 def _side(found: DatasetSummary) -> float:

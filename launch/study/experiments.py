@@ -36,7 +36,7 @@ def trainings(file: str) -> list[ExperimentProgress]:
 
 def has_begun(progress: ExperimentProgress) -> bool:
     """Whether a site may have left a record. A site that is offline is listed as accepted, even during training."""
-    has_run = any(site.state in ("running", "finished", "failed", "stopped") for site in progress.sites.values())
+    has_run = any(site.has_begun or site.state in ("running", "finished", "failed") for site in progress.sites.values())
     return has_run or any(site.state == "accepted" and site.reason for site in progress.sites.values())
 
 

@@ -53,11 +53,13 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
         state: `waiting` is for its operator's approval; `missed` means that it ended while the site was away.
         reason: for the organiser. It never quotes an error, which could name the site's files.
         is_busy: whether the running worker is past the rendezvous, so that the site cannot switch experiments.
+        has_begun: whether the site has ever started the worker.
     """
 
     state: State = "unseen"
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON)] = ""
     is_busy: bool = False
+    has_begun: bool = False
 
 
 States = Mapping[str, Mapping[int, SiteState]]

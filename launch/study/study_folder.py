@@ -37,6 +37,7 @@ from degan.settings.peers_wording import in_degans_words
 from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
 from degan.storage.runs.provenance import seats_of
+from degan.storage.runs.sites import INITIAL_WEIGHTS
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
@@ -128,7 +129,7 @@ def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str |
 def digests(inputs: ExperimentInputs) -> dict[str, str]:
     """The SHA-256 of each file of the code, and of the initial weights."""
     of_code = inputs.code.digests if inputs.code else {}
-    return of_code | ({"the initial weights": inputs.weights} if inputs.weights else {})
+    return of_code | ({INITIAL_WEIGHTS: inputs.weights} if inputs.weights else {})
 
 
 def organiser_settings(file: str) -> Experiment | None:

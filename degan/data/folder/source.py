@@ -26,6 +26,7 @@ from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import PILLOW, ImageFile, read_tree
 from degan.data.guesses import Guesses
 from degan.data.history import History, Rules, SampleRecord
+from degan.data.holdout import NONE_DRAWN
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode
 from degan.errors import DataError, UsageError
@@ -146,6 +147,8 @@ def _read(
     may_lack_test = isinstance(data.split, Own) or data.is_external
     if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
+    if not records["test"] and not may_lack_test and data.is_private:
+        raise DataError(f"data.root: {shown(root)} leaves no images for testing; {NONE_DRAWN}")
     if not records["test"] and not may_lack_test:
         other = ", or set data.label_column: none if the folders are no classes" * (len(found.classes) > 1)
         raise DataError(

@@ -129,8 +129,15 @@ class StudyComparison:
         self._differing = [key for key in keys if len({_text(one.settings.get(key)) for one in self.outcomes}) > 1]
 
     def _label(self, outcome: Outcome) -> str:
-        own = [f"{key}={_text(value)}" for key in self._differing if (value := outcome.settings.get(key)) is not None]
-        return ", ".join([*own[:MAX_SETTINGS], *["…"] * (len(own) > MAX_SETTINGS)])
+        """The differing settings; where there are too many, those whose values the fewest other rows share."""
+
+        def rows_sharing(key: str) -> int:
+            return sum(one.settings.get(key) == outcome.settings[key] for one in self.outcomes)
+
+        keys = [key for key in self._differing if outcome.settings.get(key) is not None]
+        shown = sorted(keys, key=rows_sharing)[:MAX_SETTINGS]
+        own = [f"{key}={_text(outcome.settings[key])}" for key in keys if key in shown]
+        return ", ".join([*own, *["…"] * (len(keys) > MAX_SETTINGS)])
 
     def _common_sites(self, metric: str | None) -> list[str]:
         """The training sites that have a value in every row that has this metric."""
@@ -197,7 +204,7 @@ class StudyComparison:
         return {
             one.numbers: cross_validation.table(one.folds, one.first.settings.unit, one.first.test_sites)
             for one in self.outcomes
-            if one.folds is not None
+            if one.folds is not None and one.folds.rows
         }
 
     def markdown(self) -> str:
@@ -221,10 +228,11 @@ class StudyComparison:
 
     def page(self, command: str) -> str:
         blocks: list[Block] = [stacked(self.table(), "Experiments")]
+        fold_tables = self.fold_tables()
         for one in self.outcomes:
-            if one.folds is not None:
+            if one.numbers in fold_tables:
                 title = text.dotted(f"Cross-validation, experiments {one.numbers}", self._label(one))
-                blocks.append(stacked(self.fold_tables()[one.numbers], title))
+                blocks.append(stacked(fold_tables[one.numbers], title))
         blocks += self._curves()
         if len(self._differing) > MAX_SETTINGS:
             rows = [[one.numbers, *(_text(one.settings.get(key)) for key in self._differing)] for one in self.outcomes]

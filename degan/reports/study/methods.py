@@ -21,7 +21,7 @@ from degan.storage.runs import outgoing, protection
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
-from degan.storage.runs.sites import SiteRecord, vote
+from degan.storage.runs.sites import INITIAL_WEIGHTS, SiteRecord, vote
 
 # Short descriptions of outgoing kinds, by their first names. Any other kind is described in the table's own words.
 SUMMARIES = {
@@ -65,6 +65,9 @@ def _participants(results: Results) -> Iterator[str]:
     trained = [(site.name, site.report) for site in results.counted if site.report and site.report.took_part]
     if sizes := [f"{report.samples:,} at {name}" for name, report in trained if report.samples is not None]:
         yield f"The numbers of training samples were {joined(sizes)}."
+    last, unit = results.last_step, results.settings.unit
+    if partly := [f"{name} in {report.took_part:,}" for name, report in trained if report.took_part < last]:
+        yield f"Not every site took part in all {many(last, unit)}: {joined(partly)}."
 
 
 def _training(results: Results) -> Iterator[str]:
@@ -110,10 +113,16 @@ def _main_settings(settings: Experiment) -> list[str]:
 
 
 def _inputs(results: Results) -> Iterator[str]:
-    if digests := results.study.digests:
+    digests = dict(results.study.digests)
+    if weights := digests.pop(INITIAL_WEIGHTS, ""):
+        start = (
+            "The given weights had" if results.settings.run.evaluate_only else "Training began from given weights, with"
+        )
+        yield f"{start} the SHA-256 {weights[:12]}."
+    if digests:
         files = joined([f"{name} (SHA-256 {digest[:12]})" for name, digest in digests.items()])
-        has_code = any(name.endswith(".py") for name in digests) and not results.settings.is_script
-        yield f"The sites used {files}{'; custom code takes precedence over the settings' * has_code}."
+        precedence = "; custom code takes precedence over the settings" * (not results.settings.is_script)
+        yield f"The sites ran {files}{precedence}."
 
 
 def _model(settings: Experiment) -> str:
@@ -162,6 +171,10 @@ def _evaluation(results: Results) -> Iterator[str]:
         yield "Each site evaluated on its own test data."
     if settings.data.folds:
         yield f"Training sites tested on fold {settings.data.fold} (counted from 0) of {settings.data.folds}."
+    has_initial_weights = INITIAL_WEIGHTS in results.study.digests
+    if has_initial_weights:
+        where = "in no fold" if settings.data.folds else "left out of the test data where other test data remained"
+        yield f"Samples that a site knew the given weights to have been trained on were {where}."
     if any(test.owner not in ("", site) for site, own in results.tests.items() for test in own):
         yield "Models that sites had trained alone were also tested at other sites."
     if best := vote(results.study.sites, BEST).step:
@@ -169,7 +182,9 @@ def _evaluation(results: Results) -> Iterator[str]:
 
     comparisons = [one.overall for one in verdicts.values() if one.overall]
     if comparisons:
-        yield f"The comparison with training alone: {verdict_text.method(verdicts, 'site')}"
+        yield f"Each site compared the joint model with training alone. {verdict_text.method(verdicts, 'site')}"
+        if has_initial_weights:
+            yield "Training alone also began from the given weights, so it has what these had learned at other sites."
         by_patient = ", in which each patient counts once (each sample, where the data names no patients)"
         yield (
             f"Each difference has a paired {verdict_text.INTERVAL}"

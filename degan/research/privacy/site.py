@@ -85,7 +85,7 @@ class PrivateSite:
         privacy = self._settings.privacy
         patients = len(np.unique(self._patients))
         unit = f"each of {patients:,} patients (or volumes) with {len(self._patients):,} images"
-        if patients == len(self._patients):
+        if patients == len(self._patients) and self._settings.data.group_by in (None, "none"):
             unit = f"each of {patients:,} images; if a patient has several, name the patients with data.group_by"
         lines = [
             f"privacy: epsilon {privacy.epsilon:g}, delta {privacy.delta:g} for {unit}",

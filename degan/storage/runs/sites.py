@@ -22,6 +22,8 @@ from degan.utils.atomic import write_atomically
 FILE = "sites.json"
 # The key of the weights' digest in the values of the final model's checkpoint.
 WEIGHTS = "weights"
+# The key of `init_from` in `Study.digests`.
+INITIAL_WEIGHTS = "the initial weights"
 # The states of a site whose figures are not those of this experiment's result.
 OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
 

@@ -57,7 +57,8 @@ class ClassSummary(msgspec.Struct, frozen=True):
 
     Attributes:
         patients: rounded down. A sample that names no patient counts as one, and so does a volume.
-        means, deviations: of each of `FEATURES`, over the patients' means; empty without images.
+        means, deviations: of each of `FEATURES`, over the patients' means; empty without images. A sum weights each
+            site by its `samples`.
     """
 
     name: str

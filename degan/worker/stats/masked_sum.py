@@ -64,7 +64,8 @@ def to_vector(summary: Summary) -> np.ndarray:
         values += [one.samples, one.patients]
         if summary.has_images:
             means, deviations = np.array([one.means, one.deviations]) if one.samples else np.zeros((2, len(FEATURES)))
-            values += [*(one.patients * means), *(one.patients * (means**2 + deviations**2))]
+            # Weighted by samples, because the patients are rounded down.
+            values += [*(one.samples * means), *(one.samples * (means**2 + deviations**2))]
     return np.array(values, np.float64)
 
 
@@ -74,7 +75,7 @@ def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -
     (patients, naming), left_out, sizes, pixels, rows = np.split(vector, np.cumsum(lengths))
     classes = []
     for one, row in zip(like.classes, rows.reshape(len(like.classes), -1), strict=True):
-        means, squares = row[2:].reshape(2, -1) / row[1] if row[1] else np.zeros((2, 0))
+        means, squares = row[2:].reshape(2, -1) / row[0] if row[0] else np.zeros((2, 0))
         deviations = np.sqrt(np.maximum(0, squares - means**2))
         moments = tuple(means.round(2).tolist()), tuple(deviations.round(2).tolist())
         classes.append(ClassSummary(one.name, round(row[0]), round(row[1]), False, *moments))

@@ -202,7 +202,7 @@ class Service:
     def _publish(self) -> None:
         busy = self.run.number if self.run is not None and self.run.is_busy else None
         own = {
-            number: SiteState(record.state, record.reason, number == busy)
+            number: SiteState(record.state, record.reason, number == busy, record.has_begun)
             for number, record in self.inbox.records.items()
         }
         if own != self._states.get(self._seat, {}):

@@ -159,7 +159,7 @@ def test_a_flat_test_folder_gives_way_to_a_sorted_validation_part(tmp_path):
         (("bus/1.png", "car/1.png", "train/1.png"), ("ROOT/bus and ROOT/car", "rename the first if it is a class")),
         (("train/a/1.png", "Training/a/1.png"), ("ROOT/Training and ROOT/train could be the same part",)),
         (("train/a/1.png", "val/a/1.png", "valid/a/1.png"), ("ROOT/val and ROOT/valid could be the same part",)),
-        (("test/a/1.png", "other/a/1.png"), ("ROOT/test looks like a part", "has no train folder")),
+        (("test/a/1.png", "other/a/1.png"), ("ROOT/test looks like a test part", "has no train folder")),
         (
             ("a/train/1.png", "a/test/1.png", "b/train/1.png"),
             ("ROOT/a/test looks like a part", "(a, b)", "train/<class>"),

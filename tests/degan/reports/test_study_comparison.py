@@ -69,6 +69,19 @@ def test_a_grid_of_rates_and_folds_has_one_result_for_each_rate(tmp_path):
     )
 
 
+def test_a_label_keeps_the_setting_that_sets_its_row_apart(tmp_path):
+    found = [site(0, 0.5), site(1, 0.5)]
+    mode = {"name": "federated", "local_steps": 3, "fraction": 0.5, "weighting": "uniform", "reduce": "median"}
+    experiments = [
+        submitted(tmp_path, 1, found),
+        submitted(tmp_path, 2, found, seed=5, mode=mode),
+        submitted(tmp_path, 3, found, seed=5, mode=mode, lr=0.01),
+        submitted(tmp_path, 4, found, seed=5, mode=mode, run=SHARED | {"steps": 40}),
+    ]
+    labels = [row[1] for row in StudyComparison("lungs", experiments).table().texts()]
+    assert "optimiser.lr=0.01" in labels[2] and "run.steps=40" in labels[3] and labels[3].endswith("…")
+
+
 def test_a_missing_fold_is_marked_and_a_repeated_one_counts_once(tmp_path):
     lost = [site(0, 0.1, state="failed"), site(1, 0.1, state="gone")]
     experiments = [fold_of(tmp_path, 1, 0, shift=0.2), fold_of(tmp_path, 2, 1), fold_of(tmp_path, 3, 0)]

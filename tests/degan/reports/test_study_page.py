@@ -46,13 +46,13 @@ def site(worker, name, gain=(0.6, 0.8, 0.1, 0.3), spans=((1, 10),), state="finis
     )
 
 
-def report(folder, found, run=SHARED, **blocks):
+def report(folder, found, run=SHARED, digests=(), **blocks):
     """Write the organiser's folder, and return the text of each section of its page."""
     plain = {key: PLAIN[key] for key in ("name", "device")} if "privacy" in blocks else PLAIN | {"run": run}
     peers = {"relay": "rediss://localhost:1", "seats": [one.name for one in found]}
     settings = config.build(plain | blocks | {"peers": peers, "security": {"study": "study-1"}})
     (folder / SETTINGS).write_text(config.dump(settings))
-    sites.write(folder, sites.Study(found))
+    sites.write(folder, sites.Study(found, digests=dict(digests)))
     html = write_report(folder).read_text()
     return {name: Page(body).text for name, body in re.findall(r'<section id="(.*?)">(.*?)</section>', html, re.S)}
 
@@ -149,6 +149,17 @@ def test_the_methods_follow_the_settings_and_the_reports(tmp_path):
 
     report(tmp_path, [SiteRecord(0, "berlin", "training", 3), SiteRecord(1, "paris", "missing", 0)])
     assert "Provisional" in (tmp_path / "methods.md").read_text()
+
+
+def test_the_methods_state_absences_and_what_given_weights_change(tmp_path):
+    absent = msgspec.structs.replace(site(1, "paris"), report=SiteReport(step=10, took_part=7))
+    data = PLAIN["data"] | {"folds": 2, "fold": 1}
+    report(tmp_path, [site(0, "berlin"), absent], digests={sites.INITIAL_WEIGHTS: "ab" * 32}, data=data)
+    methods = (tmp_path / "methods.md").read_text()
+    assert all(words in methods for words in ("paris in 7", "ab" * 6, "in no fold", "alone also began"))
+
+    report(tmp_path, [site(0, "berlin"), site(1, "paris")], data=data)
+    assert not re.search("given weights|took part", (tmp_path / "methods.md").read_text())
 
 
 def test_text_from_a_site_stays_text(tmp_path):

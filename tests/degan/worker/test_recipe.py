@@ -137,6 +137,20 @@ def test_a_classifier_gets_the_largest_size_that_fits(tmp_path, monkeypatch, sid
     assert found["blocks"]["data"]["classes"] == ["a", "b"]
 
 
+def test_with_an_epsilon_the_counts_are_those_of_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
+    root = make(tmp_path / "many", *(f"{name}/{number}.png" for name in "ab" for number in range(40)))
+    plain = {"name": "n", "peers": 1, "classifier": {"name": "private"}, "privacy": {"epsilon": 3}}
+    data = {"name": "folder", "root": str(root), "classes": ["a", "b"]}
+    held_out = len(dataset(config.build(plain | {"data": data, "mode": {"name": "federated"}}).data).read("test"))
+    (line,) = recipe({"root": str(root)}, 1, "federated", False, classify=True, epsilon=3)["lines"]
+    assert held_out != 8 and f" {held_out} test" in line
+
+    few = make(tmp_path / "few", "a/1.png", "a/2.png", "b/1.png", "b/2.png")
+    with pytest.raises(DataError, match="data.root.*epsilon"):
+        recipe({"root": str(few)}, 1, "federated", False, classify=True, epsilon=3)
+
+
 def test_images_of_one_class_get_no_classifier(tmp_path, monkeypatch):
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
     root = make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32)

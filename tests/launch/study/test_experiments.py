@@ -138,7 +138,9 @@ def test_statistics_have_no_report_of_a_training(queue, capsys):
 
 
 def test_the_dashboard_gets_a_folder_for_each_experiment_that_has_begun(queue, tmp_path):
+    queue.add("stopped", *[SiteState("stopped")] * 3)
+    queue.add("stopped", SiteState("stopped", has_begun=True), DECLINED, DECLINED)
     with closing(Follower("study.yaml", tmp_path / "live")) as follower:
         follower.note_experiments()
-        assert sorted(path.name for path in (tmp_path / "live").iterdir()) == ["lungs-0001", "lungs-0002"]
+        assert sorted(path.name for path in (tmp_path / "live").iterdir()) == ["lungs-0001", "lungs-0002", "lungs-0005"]
     assert "declined" in parts_of(read_run(tmp_path / "live/lungs-0002"), ["sites"])["sites"]

@@ -19,7 +19,7 @@ from degan.worker.stats import __main__ as site
 from degan.worker.stats.masked_sum import choose_cohort
 from tests.support.statistics import SEATS, settings_of, summary_of, write_images
 
-COUNTS = [{"a": 3, "b": 6, "rare": 1}, {"a": 6, "b": 3, "rare": 2}, {"a": 3, "rare": 3}, {"a": 4}]
+COUNTS = [{"a": 5, "b": 6, "rare": 1}, {"a": 6, "b": 4, "rare": 2}, {"a": 3, "rare": 3}, {"a": 4}]
 
 
 class Marks:
@@ -77,7 +77,7 @@ def test_the_sum_is_that_of_the_pooled_images_without_each_sites_small_classes(a
     answers = ask("sum", "sum", "sum", "site")
     found = Statistics.of("study", SEATS, answers, {})
     assert (list(found.sites), found.summed, found.missing) == (["porto"], tuple(SEATS[:3]), {})
-    assert [one.samples for one in found.total.classes] == [12, 9, 3] and found.total.sites == 3
+    assert [one.samples for one in found.total.classes] == [14, 10, 3] and found.total.sites == 3
 
     shown = [(name, images) for of_site in data[1][:3] for name, images in of_site.items() if len(images) >= 3]
     for one in found.total.classes:
