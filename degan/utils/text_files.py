@@ -24,6 +24,7 @@ _MARKS = (
 
 # A spreadsheet's error value is not a comment.
 _COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
+_NUMBER = re.compile(r"\s*(-?\d+(,\d+)?)?\s*")
 
 
 def read(path: Path, where: str, most_bytes: int = -1) -> str:
@@ -83,6 +84,15 @@ def _without_mark(content: bytes) -> str:
     return "utf-8"
 
 
+def _separator_of(lines: list[str], candidates: str) -> str:
+    """The candidate that splits the first lines into the most cells. A decimal comma is no separator."""
+    first = [line for line in lines[:1000] if line.strip() and not line.startswith("#")][:100]
+    for separator in candidates.replace(",", "").replace(" ", ""):
+        if all(separator in line and all(map(_NUMBER.fullmatch, line.split(separator))) for line in first):
+            return separator
+    return max(candidates, key=lambda one: sum(len(line.split(None if one == " " else one)) for line in first))
+
+
 def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int, list[str]]]:
     """The rows of a table: each line number with its stripped cells, up to the last non-empty one.
 
@@ -91,25 +101,28 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
     Args:
         text: as `read` returns it.
         where: the prefix of error messages.
-        separators: the candidates. The one that splits the first lines into the most cells is used, so numbers may
-            have a decimal comma. A space stands for any whitespace.
+        separators: the candidates, of which the first lines decide on one. A space stands for any whitespace.
 
     Raises:
         UsageError: a quote is not closed.
     """
     lines = text.split("\n")
-    first = [line for line in lines[:1000] if line.strip() and not line.startswith("#")][:100]
-    cells = {one: sum(len(line.split(None if one == " " else one)) for line in first) for one in separators}
-    separator = max(separators, key=cells.__getitem__)
     # A spreadsheet may name the separator in a line of its own.
-    if lines[0].lower() == f"sep={separator}":
+    if separator := next((one for one in separators if lines[0].lower() == f"sep={one}"), ""):
         lines[0] = ""
+    else:
+        separator = _separator_of(lines, separators)
     if separator == " ":
         lines = [" ".join(line.split()) for line in lines]
-    reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator, skipinitialspace=True)
+    while lines and not lines[-1].strip():
+        lines.pop()
+    # The empty line at the end is a row of its own, unless a quoted cell is still open.
+    reader = csv.reader((f"{line}\n" for line in [*lines, ""]), delimiter=separator, skipinitialspace=True)
     number = 1
     try:
         for row in reader:
+            if reader.line_num > len(lines) > number:
+                raise csv.Error("a quoted cell reaches to the end of the file")
             found = [cell.strip() for cell in row]
             while found and not found[-1]:
                 found.pop()

@@ -125,7 +125,9 @@ def _start(
 
 def log_start(log: Log, workers: int, resume: bool, folder: Path) -> None:
     """Log and record that the workers start."""
-    log.log(f"{workers} worker{'s' if workers > 1 else ''} {'resume' if resume else 'start'} in {folder}")
+    log.log(
+        f"{workers} worker{'s' * (workers > 1)} {'resume' if resume else 'start'}{'s' * (workers == 1)} in {folder}"
+    )
     log.record("started")
 
 

@@ -65,6 +65,14 @@ def test_the_rows_of_a_table():
     assert list(text_files.rows("sep=,\na,b c\n", "here")) == [(2, ["a", "b c"])]
     assert list(text_files.rows(" a\t b  c\n", "here", ",\t ")) == [(1, ["a", "b", "c"])]
     assert not list(text_files.rows("", "here"))
+    assert list(text_files.rows("1,5;2,5\n", "here")) == [(1, ["1,5", "2,5"])]
+    assert list(text_files.rows("sep=;\na,b,c;d\n", "here")) == [(2, ["a,b,c", "d"])]
+
+
+def test_an_unclosed_quote_swallows_no_rows():
+    with pytest.raises(UsageError, match="^here, line 2"):
+        list(text_files.rows('a,b\nc,"d\ne,f\n', "here"))
+    assert list(text_files.rows('a,b\nc,"d\n\n', "here")) == [(1, ["a", "b"]), (2, ["c", "d"])]
 
 
 # --- secrets ---------------------------------------------------------------------------------------
