@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import random
 import sysconfig
 from collections import deque
@@ -29,23 +30,29 @@ def reachable(root: object) -> list[Any]:
     """
     found = []
     seen = set[int]()
-    near = [root]
-    far = deque[object]()
-    while near or far:
+    near: list[object] = [root]
+    namespaces = deque[dict[str, Any]]()
+    while near or namespaces:
         # Visit globals last, because a notebook's globals depend on which cells have run.
-        one = near.pop() if near else far.popleft()
+        is_namespace = not near
+        one: Any = namespaces.popleft() if is_namespace else near.pop()
         if id(one) in seen:
             continue
         seen.add(id(one))
-        if issubclass(type(one), _KINDS):
+        if is_namespace:
+            # `__loader__` and the like lead to the whole interpreter, and so does a logger.
+            near += [value for name, value in reversed(list(one.items())) if not str(name).endswith("__")]
+        elif issubclass(type(one), logging.Logger):
+            continue
+        elif issubclass(type(one), _KINDS):
             found.append(one)
         elif type(one) is FunctionType:
             near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
             if not one.__code__.co_filename.startswith(_LIBRARIES):
-                far.append(one.__globals__)
+                namespaces.append(one.__globals__)
         elif issubclass(type(one), ModuleType):
             if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
-                far.append(vars(one))
+                namespaces.append(vars(one))
         else:
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.
