@@ -1,10 +1,10 @@
 """The state of an algorithm in a checkpoint: its public arrays and numbers, restored exactly.
 
-`own.NAME` has the values of an attribute. `own._forms` is JSON with all that a tensor does not keep: whether the value
-was a Python number, a numpy scalar or an array, its dtype, shape and memory order. A checkpoint without `own._forms` is
-of an earlier version; there a number is restored with the type that `start` gives it.
+`own.NAME` holds the values of an attribute. `own._forms` is JSON with the metadata that a tensor does not keep: whether
+the value was a Python number, a numpy scalar or an array, its dtype, shape and memory order. A checkpoint without
+`own._forms` comes from an earlier degan version; in that case a number is restored with the type that `start` gives it.
 
-An array that is still the one that `start` made is filled in place, so the views of it that `start` made stay views.
+An array that `start` created and that was never replaced is filled in place, so views of it stay valid.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class AttributeForm(msgspec.Struct, omit_defaults=True):
 
 
 class AlgorithmState:
-    """The state of one algorithm object.
+    """Saves and restores the state of one algorithm object.
 
     Args:
-        algorithm: before any user code has run; the attributes that it has at this point are not state.
-        name: of its class, for messages.
+        algorithm: the object, before any user code has run; the attributes that it already has are not state.
+        name: the name of its class, for messages.
     """
 
     def __init__(self, algorithm: object, name: str):
@@ -86,7 +86,7 @@ class AlgorithmState:
         self._first_arrays.update({name: value for name, value in public.items() if isinstance(value, np.ndarray)})
 
     def saved(self) -> dict[str, np.ndarray]:
-        """Copies for a checkpoint; empty without any state. Raises UsageError: an attribute is of another type."""
+        """Copy the state for a checkpoint; empty if there is none. Raises UsageError for an unsupported type."""
         public = self._public()
         forms = {name: AttributeForm("deleted") for name in sorted(self._first_names - public.keys())}
         arrays: dict[str, np.ndarray] = {}
@@ -115,7 +115,7 @@ class AlgorithmState:
         return form, values if values.dtype in STORED else values.reshape(-1).view(np.uint8)
 
     def restore(self, saved: Mapping[str, np.ndarray]) -> None:
-        """The inverse of `saved`, after `start` and `note_start`; `saved` may have other arrays too."""
+        """Restore the result of `saved`, ignoring other arrays. Call it after `start` and `note_start`."""
         if FORMS not in saved:
             return self._restore_without_forms(saved)
         for name, form in msgspec.json.decode(saved[FORMS].tobytes(), type=dict[str, AttributeForm]).items():
@@ -144,7 +144,7 @@ class AlgorithmState:
 
 
 def encoded(forms: Mapping[str, AttributeForm]) -> dict[str, np.ndarray]:
-    """The forms as an entry of a checkpoint."""
+    """Encode the forms as a checkpoint entry."""
     return {FORMS: np.frombuffer(msgspec.json.encode(forms), np.uint8).copy()}
 
 

@@ -24,7 +24,7 @@ class AloneRunner(Runner):
         settings: the experiment.
         worker: this worker's number.
         learner: the learner that is trained.
-        log: called with each log line.
+        log: called with each log message.
     """
 
     bus: Bus | None = None

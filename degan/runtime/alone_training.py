@@ -1,7 +1,8 @@
-"""The model that a worker would have trained without its peers, and the fine-tuning of the joint one.
+"""Trains the lone model (what a worker would reach without its peers), and fine-tunes the joint model.
 
-It starts from the run's initial weights, and trains on the worker's shard for as long as a worker that takes part in
-every step. With validation data its best weights count, so that overfitting is not mistaken for a gain of the study.
+The lone model starts from the run's initial weights, and trains on the worker's shard for as many batches as a worker
+that takes part in every step. If there is validation data, its best weights are used, so that overfitting is not
+mistaken for a benefit of training together.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ Validate = Callable[[Model], Metric | None]
 
 
 class Alone(NamedTuple):
-    """A network trained for `batches`, with its weights from `best_batches` unless that is None."""
+    """A network trained for `batches` batches; it has the weights after `best_batches`, unless that is None."""
 
     network: torch.nn.Module
     batches: int
@@ -58,10 +59,10 @@ def train(
     """Train as the local mode does, with the run's schedule of learning rates spread over the batches.
 
     Args:
-        shard: the worker's, at the position that its training has reached; it stays there.
-        step: the run's last one.
-        took_part: in how many steps the worker has trained; 0 where that is not recorded.
-        progress: called with the share of the batches that is done.
+        shard: the worker's shard, at the position that its training has reached; the position does not change.
+        step: the run's last step.
+        took_part: the number of steps in which the worker has trained; 0 if that is not recorded.
+        progress: called with the completed fraction of the batches.
 
     Raises:
         DivergedError, UsageError: the training fails.
@@ -89,10 +90,10 @@ def fine_tune(
     validate: Validate,
     progress: Callable[[float], None],
 ) -> None:
-    """Train a learner briefly at a lower rate, and leave it at its best on validation data. Raises as `train`.
+    """Train briefly at a lower learning rate, and keep the best weights on validation data. Raises as `train`.
 
     Args:
-        batches: of the training alone.
+        batches: the number of batches for which the lone model was trained.
     """
     batches = math.ceil(TUNED_BATCHES * batches)
     due = _validated(batches, 1, 0)
@@ -102,7 +103,7 @@ def fine_tune(
 def learner_with(
     settings: Experiment, evaluator: TaskEvaluator, device: torch.device, tensors: Mapping[str, torch.Tensor]
 ) -> TaskLearner:
-    """A learner that starts with the tensors of a network."""
+    """Create a learner from a network's state dict."""
     learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
     learner.modules[CLASSIFIER].load_state_dict(tensors)
     return learner
@@ -127,7 +128,7 @@ def _fit(
     validate: Validate,
     progress: Callable[[float], None],
 ) -> int | None:
-    """Train until the last of the `due` batches; returns the one whose weights the learner has, as `_Best.batches`.
+    """Train up to the last `due` batch, restore the best weights, and return their batch (`_Best.batches`).
 
     Args:
         rate: maps a batch's number to its factor on the learning rate.
@@ -159,7 +160,7 @@ def _fit(
 
 
 def _batches(settings: Experiment, drawn: int, step: int, took_part: int, build: Callable[[], TaskLearner]) -> int:
-    """The number of batches that a worker draws if it trains in every step; this one drew `drawn`."""
+    """The number of batches that a worker draws if it trains in every step; `drawn` is this worker's actual count."""
     if took_part and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
         return max(drawn, round(drawn * step / took_part))
     if took_part >= step and not settings.mode.traits.has_rounds:
@@ -178,7 +179,7 @@ def _validated(batches: int, steps: int, every: int) -> set[int]:
 
 
 class _Best:
-    """Keeps a learner's weights at its best validation metric; the later ones on a tie."""
+    """Keeps the weights with the best validation metric; on a tie, the later ones."""
 
     def __init__(self, learner: TaskLearner, validate: Validate):
         self._learner = learner

@@ -1,13 +1,13 @@
-"""The verdict: a worker's result with its peers, compared with its result without them.
+"""The verdict: compares a worker's result when it trains with its peers and when it trains alone.
 
 | run | alone | together |
 | --- | --- | --- |
 | any task | the model of `degan.runtime.alone_training` | the run's final model |
 | conditional GAN | the classifier of `degan.metrics.utility` on the shard | the same on the shard and on samples |
 
-Both are tested on the worker's held-out data, and on that of every site where all sites are on this machine. A task's
-lone model is saved, and with `run.personal` its personal one (`degan.runtime.personal`). Nothing here talks to a peer,
-or changes the worker's learner or shard.
+Both are tested on the worker's held-out data, and on every site's if all sites are on this machine. For a task, the
+lone model (trained without peers) is saved, and with `run.personal` also the personal model (`degan.runtime.personal`).
+Nothing here talks to a peer, or changes the worker's learner or shard.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ NO_TEST = "it has no test data; add some, or evaluate the model at a site that h
 
 
 def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | None = None) -> str:
-    """Why a run of these settings has no verdict, and what to do; "" where it has one."""
+    """Explain why a run with these settings has no verdict, and what to do; "" if it has a verdict."""
     if settings.model is not None and not settings.conditional:
         return "the samples of an unconditional GAN have no labels to train a classifier on; set conditional: true"
     if classes < 2 and sample_shape != () and not isinstance(settings.classifier, OwnTask):
@@ -65,13 +65,13 @@ def why_not(settings: Experiment, classes: int, sample_shape: tuple[int, ...] | 
 
 @dataclass(frozen=True)
 class VerdictEvaluator:
-    """Computes one worker's verdict, for settings to which `why_not` has no objection.
+    """Computes one worker's verdict, for settings for which `why_not` returns "".
 
     Attributes:
-        settings: with the worker's data.
+        settings: the experiment, with this worker's data settings.
         home: the worker's folder.
-        step: of the model.
-        shard: the worker's, at the position that its training has reached.
+        step: the training step of the evaluated model.
+        shard: the worker's shard, at the position that its training has reached.
         progress: called often with the completed fraction; may raise to cancel.
     """
 
@@ -83,7 +83,7 @@ class VerdictEvaluator:
     progress: Callable[[float], None] = lambda done: None
 
     def of_generator(self, generator: Conditional, evaluator: UtilityEvaluator) -> Verdict:
-        """Raises DataError: the data cannot be read."""
+        """Compute the verdict for a conditional GAN. Raises DataError: the data cannot be read."""
         if not len(evaluator.test):
             return self._none(NO_TEST)
         alone = []
@@ -109,11 +109,11 @@ class VerdictEvaluator:
         return msgspec.structs.replace(verdict, sites=list(self._at_sites(at_site)))
 
     def of_task(self, network: torch.nn.Module, evaluator: TaskEvaluator, device: torch.device) -> Verdict:
-        """Raises UsageError: the data or a one-shot run's student cannot be read.
+        """Compute the verdict for a task. Raises UsageError: the data or a one-shot run's student cannot be read.
 
         Args:
-            network: the worker's, in evaluation mode.
-            device: of the training alone.
+            network: the worker's network, in evaluation mode.
+            device: the device on which the lone model is trained.
         """
         if self.settings.mode.traits.distils:
             # The worker's own classifier is a teacher, which has trained alone.
@@ -122,7 +122,7 @@ class VerdictEvaluator:
                 return self._none("it has trained no student; see mode.students")
             network = best
 
-        # First, so that the evaluation below finds the features in the cache.
+        # Do this first, so that the evaluation below finds the features in the cache.
         of_sums = self._discriminants(network) if self.settings.is_discriminant else {}
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
         reason = NO_TEST if together is None else comparison.unfit(together, "together")
@@ -157,13 +157,13 @@ class VerdictEvaluator:
         )
 
     def _discriminants(self, joint: nn.Module) -> dict[str, nn.Module]:
-        """The lone model of a pretrained classifier, and its blends, by their names as candidates."""
+        """The lone model of a pretrained classifier and its blends, by candidate name."""
         weights = (0.0, *personal.OTHERS_WEIGHTS) if self.settings.run.personal else (0.0,)
         found = summed.discriminants(self.settings, joint, self.shard, self.home, weights)
         return {f"{personal.BLEND} {weight:g}" if weight else ALONE: network for weight, network in found.items()}
 
     def _across_sites(self, verdict: Verdict, lone: nn.Module, joint: nn.Module, evaluator: TaskEvaluator) -> Verdict:
-        """The verdict with both models at each site of this machine."""
+        """Add to the verdict both models' results on each site whose data is on this machine."""
         others: list[tuple[Rows, Rows]] = []
 
         def at_site(settings: Experiment) -> tuple[int, list[float]]:
@@ -199,7 +199,7 @@ class VerdictEvaluator:
                 record = Personal(ALONE, why_not=f"on the validation data {str(error).splitlines()[0]}")
             self._save("personal", models[record.chosen], **{own_models.CHOSEN: record.chosen})
 
-            # Only now, after the choice, the test part is read.
+            # The test set is read only after the choice has been made.
             test = personal.own_cases(self.settings, self.shard, evaluator.test)
             if not len(test):
                 return record
@@ -239,7 +239,7 @@ class VerdictEvaluator:
         self.progress(1.0)
 
     def _at_sites(self, measure: Callable[[Experiment], tuple[int, list[float]]]) -> Iterator[AtSite]:
-        """Both models on each site's test data; `measure` gives the number of cases, and their values if any."""
+        """Test both models at each site; `measure` returns the number of cases, and both results if there are any."""
         for worker in range(len(self.settings.data.site_roots)):
             self.progress(1.0)
             try:
@@ -251,14 +251,14 @@ class VerdictEvaluator:
             yield AtSite(worker, cases, alone, together)
 
     def _compared(self, alone: Rows, together: Rows) -> Verdict:
-        """The verdict by the metric that ranks."""
+        """Compute the verdict from the ranking metric."""
         if comparison.ranking(alone)[0] == comparison.ACCURACY and alone.answers and together.answers:
             return self._by_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
         found = comparison.compared(alone, together, self._tick)
         return self._none(found) if isinstance(found, str) else Verdict(step=self.step, overall=found)
 
     def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
-        """The verdict from whether each case was classified correctly, bool `(seeds, n)`."""
+        """Compute the verdict from whether each case was classified correctly, bool `(seeds, n)`."""
         labels = cases.labels
         names = cases.source.classes
         trained, tested = (np.bincount(some, minlength=len(names)).tolist() for some in (self.shard.labels, labels))

@@ -1,4 +1,4 @@
-"""What all modes need to connect: the bus, the agreed values and their fingerprint, and injected attacks."""
+"""Connection setup for all modes: the bus, the values that must match across workers, and fault injection."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ def open_bus(
     later: Sequence[int] = (),
     home: Path | None = None,
 ) -> Bus:
-    """Connect to this worker's Redis and to its peers'; all that the worker sends passes the gate.
+    """Connect to this worker's Redis and to its peers'; every outgoing message is checked by `Gate`.
 
     Args:
         may_take_over: whether to replace a live worker with this worker's number.
         needs: the requirements of one worker, for the check that each node can serve the run; None for no check.
-        peers: the workers that this one follows; None for all others.
-        later: workers that it may follow in later rounds.
-        home: the folder of this worker, for the record of what leaves it.
+        peers: the workers whose streams this worker follows (reads); None for all others.
+        later: further workers that it may follow in later rounds.
+        home: this worker's folder, where outgoing messages are recorded.
 
     Raises:
-        config.UsageError: `peers` is only a number, so there are no addresses; or a secret cannot be used.
+        degan.settings.UsageError: `peers` is only a number, so there are no addresses; or a secret cannot be used.
         peers.errors.UnreachableError: a Redis does not answer, or cannot serve the run.
     """
     if isinstance(settings.peers, int):
@@ -102,7 +102,7 @@ def open_bus(
 def open_briefly(
     settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.MessageKind] = ()
 ) -> Gate:
-    """A bus to this worker's own Redis for a few commands outside of the training; it follows nobody.
+    """Connect to this worker's Redis for a few commands outside of training, without following any peer.
 
     Raises:
         UsageError, peers.errors.UnreachableError: as `open_bus`.
@@ -124,7 +124,7 @@ def open_briefly(
 
 
 def _new_incarnation(settings: Experiment) -> str:
-    """A unique name, which is in the keys of all streams and boards; at a site it begins with the study's identity."""
+    """Create a unique name for the keys of all streams and boards; in a study it begins with the study's ID."""
     study = settings.security.study
     return (f"{study[-8:]}." if study else "") + os.urandom(6).hex()
 
@@ -142,13 +142,13 @@ def visit_of(
     """What to check at the node with this URL: the workers that share it, and their requirements.
 
     Args:
-        followed: how many workers each one follows, and is followed by; None for all others.
-        worker: whose credentials these are.
+        followed: how many workers each worker follows, and is followed by; None for all others.
+        worker: the worker to which the credentials belong.
     """
     # Two workers of one node may have different logins.
     node = RedisUrl.of(url).place
     workers = tuple(number for number, one in enumerate(_urls(settings)) if RedisUrl.of(one).place == node)
-    # A worker that has the node for itself does not read there.
+    # A worker that is alone on its node does not count as a reader of it.
     readers = settings.workers - (len(workers) == 1)
     if followed is not None:
         readers = min(readers, followed * len(workers))
@@ -170,7 +170,7 @@ def visit_of(
 
 
 def _with_faults(bus: Bus, settings: Experiment) -> Bus:
-    """The bus, wrapped in a `FaultyBus` where `DEGAN_FAULTS` has faults for it."""
+    """Wrap the bus in a `FaultyBus` if `DEGAN_FAULTS` has faults for it."""
     plan = Faults.parse(os.environ[VARIABLE], settings.places).for_worker(bus.worker, WIRE_HOOKS)
     return FaultyBus(bus, plan, inject) if plan.faults else bus
 
@@ -183,15 +183,15 @@ def begin_with(settings: Experiment) -> int | None:
 
 
 def skips_failed_workers(settings: Experiment) -> bool:
-    """Whether a run begins at once without a worker that has failed. In a study its operator may fix it in time."""
+    """Whether a run begins without waiting for a failed worker. A study waits: the site may still restart it."""
     may_begin_without = (begin_with(settings) or settings.workers) < settings.workers
     return settings.is_script and may_begin_without and settings.security.study is None
 
 
 def norm_gate(settings: Experiment) -> float:
-    """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is rightly larger."""
+    """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is legitimately larger."""
     if settings.has_epsilon:
-        # The sums of a recipe differ in size from round to round.
+        # Disable the update filter: the norms of a recipe's sums vary between rounds.
         return 0.0
     mode = settings.mode
     is_plain = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
@@ -201,7 +201,7 @@ def norm_gate(settings: Experiment) -> float:
 def limits(settings: Experiment) -> dict[str, Any]:
     """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`."""
     bus = settings.bus
-    # A worker that joins, or is in no cohort, waits for a whole round.
+    # A worker that joins, or is not in the cohort, waits for a whole round.
     training_s = optional(settings.mode).local_time_s or 0.0
     return {
         "begin_with": begin_with(settings),
@@ -226,7 +226,7 @@ def _urls(settings: Experiment) -> list[str]:
 
 
 def agreement(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> dict[str, Any]:
-    """The values on which all workers must agree: settings, data, networks, protocol; plain values by path."""
+    """The values on which all workers must agree (settings, data, networks, protocol), by dotted path."""
     return degan.settings.between_workers(settings) | {
         **outgoing_fields.allowed_facts(settings, facts),
         "protocol": VERSION,
@@ -235,7 +235,7 @@ def agreement(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> 
 
 
 def attack_on(bus: Bus, log: Callable[[str], None]) -> Attack | None:
-    """The attack that `DEGAN_FAULTS` asks of this worker, for tests and benchmarks; logged, because it is intended.
+    """The attack that `DEGAN_FAULTS` assigns to this worker, for tests and benchmarks; logs it as intended.
 
     Raises:
         peers.errors.SetupError: an unknown attack.
@@ -248,5 +248,5 @@ def attack_on(bus: Bus, log: Callable[[str], None]) -> Attack | None:
 
 
 def fingerprint(agreed: dict[str, Any]) -> bytes:
-    """8 bytes of a hash of the agreement; every header has them."""
+    """An 8-byte hash of `agreement()`, sent in every message header."""
     return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=8).digest()

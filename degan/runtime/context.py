@@ -24,15 +24,15 @@ class Context(NamedTuple):
         peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
         log: called with each log line.
         may_take_over: whether to replace a live worker with this worker's number.
-        checks_nodes: whether each node is asked if it can serve the run; a later incarnation waits for its node.
+        checks_nodes: whether to check that each node can serve the run; a later incarnation waits for its node instead.
         needs: the requirements of one worker, for these checks; filled in by `degan.runtime.dispatch.build`.
-        home: the folder of this worker in the run folder; None where there is none.
-        evaluator: measures on the test samples.
+        home: this worker's folder within the run folder, if it has one.
+        evaluator: computes metrics on the test set.
         shard: this worker's samples.
-        is_leaving: whether this worker has been asked to end.
-        tell: called with what the mode does after the last step, for the progress line.
-        attack: makes this worker byzantine; None for what `DEGAN_FAULTS` asks.
-        site: with `privacy.epsilon` the `degan.research.privacy.site.PrivateSite`, whose module loads scipy.
+        is_leaving: whether this worker has been asked to stop.
+        tell: called with the mode's current stage after the last step, for the progress line.
+        attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
+        site: with `privacy.epsilon`, the `degan.research.privacy.site.PrivateSite`; untyped as its module loads scipy.
     """
 
     settings: Experiment

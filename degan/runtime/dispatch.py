@@ -26,7 +26,7 @@ from degan.training.protocol import Learner
 
 
 def runner_of(mode: ModeSettings) -> type[Runner]:
-    """The runner of an algorithm, whose settings derive from those of its base class."""
+    """The runner class for a mode; an algorithm's settings derive from the settings of its base class."""
     match mode:
         case Local():
             return AloneRunner
@@ -46,7 +46,7 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
 
 
 def build(context: Context) -> Runner:
-    """The runner of one worker. Raises as `Runner.open`."""
+    """Build one worker's runner. Raises as `Runner.open`."""
     if not context.learner.size:
         context.log("keep_local names every parameter, so nothing is exchanged: this worker trains alone")
         context = context._replace(settings=as_run(context.settings, context.learner))

@@ -1,4 +1,4 @@
-"""An algorithm in its worker: its settings, its state in the checkpoints, and its errors.
+"""Runs an algorithm object in a worker: passes it its settings, checkpoints its state, and reports its errors.
 
 An algorithm may be user code with a broad `except`. So an expired lease or an unresponsive Redis passes through it as
 an exception that `except Exception` does not catch, and is raised again when the method has returned.
@@ -50,7 +50,7 @@ class InterruptedStep(BaseException):
 
 
 def class_of(settings: Experiment) -> type[Algorithm]:
-    """The class of the algorithm that the settings name. Raises UsageError: a custom one was not loaded."""
+    """The algorithm class that the settings specify. Raises UsageError: a custom class is not loaded."""
     mode = settings.mode
     if settings.has_epsilon:
         # It loads scipy, which other runs do not need.
@@ -77,11 +77,11 @@ class Driver:
         settings: the experiment.
         worker: this worker's number.
         training: this worker's local training; also an attribute.
-        exchange: the other workers of an `OnAll` or an `OnGraph`.
+        exchange: the interface to the other workers, for an `OnAll` or an `OnGraph`.
 
     Attributes:
-        algorithm: the object.
-        seed: of `Algorithm.random`.
+        algorithm: the algorithm object.
+        seed: the seed of `Algorithm.random`.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class Driver:
 
     @functools.cached_property
     def gan(self) -> Gan:
-        """As `Algorithm.gan`; that of a cell has its population as well. Raises ValueError: the run trains no GAN."""
+        """As `Algorithm.gan`; in cellular mode it includes the population. Raises ValueError: the run has no GAN."""
         self.training.writes.before_change()
         self.training.writes.sees_changes = False
         if self._settings.mode.traits.evolves:
@@ -142,9 +142,9 @@ class Driver:
     # --- calls --------------------------------------------------------------------------------
 
     def start(self, saved: Mapping[str, np.ndarray]) -> Any:
-        """Call `start`, and then load the state of a checkpoint where there is one; returns the result of `start`."""
+        """Call `start`, then restore the checkpointed state, if any; returns the result of `start`."""
         training, loads = self.training, self.training.loads
-        # The networks of a checkpoint have the effect of `start` already.
+        # Checkpointed networks already include the changes that `start` makes.
         is_resumed = FORMS in saved
         training.is_loading = not is_resumed
         try:
@@ -170,7 +170,7 @@ class Driver:
         return self.training.losses
 
     def choose(self, live: list[int], sampler: CohortPolicy | None = None) -> list[int]:
-        """Call `OnRounds.choose`, whose default draws from the sampler; without one it takes all."""
+        """Call `OnRounds.choose`, which by default draws from the sampler, or takes all workers if it is None."""
         self._sampler = sampler
         with self._calling():
             return self._as(OnRounds).choose(list(live))
@@ -223,7 +223,7 @@ class Driver:
 
     @contextmanager
     def exchanging(self, *vectors: object) -> Iterator[None]:
-        """Around an exchange of these vectors: its failure, and every exchange after it, raises `InterruptedStep`."""
+        """Wrap an exchange of these vectors; a failed exchange, and every later one, raises `InterruptedStep`."""
         self.training.writes.before_change(*vectors)
         if self._failure is None:
             try:
@@ -237,7 +237,7 @@ class Driver:
         raise InterruptedStep(str(self._failure)) from None
 
     def _end_process(self) -> None:
-        """End this process, in which a bare `except` in a loop never lets the step end."""
+        """Exit the process, because a bare `except` in a loop never lets the step end."""
         place = place_of(traceback.extract_stack())
         where = "" if place is None else f"{place.file}, line {place.line}: "
         why = f"a loop catches every exception, also the one that ends the step ({self._failure})"
@@ -246,7 +246,7 @@ class Driver:
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
-        """Around a method of the algorithm: turn its error into one line with the user's source line."""
+        """Wrap a call of the algorithm, and turn its exception into a one-line error with the user's source line."""
         try:
             yield
         except (UsageError, PeersError, InterruptedStep, KeyboardInterrupt):

@@ -1,12 +1,12 @@
-"""Keeps a run's final model at the workers' nodes, for those that were absent at the end.
+"""Keeps a run's final model on the workers' nodes, for workers that were absent at the end.
 
-Each worker that finishes writes a mark with the digest of its weights, and some publish the model. A worker that
-arrives later, or is still waiting, finishes with that model. In a study the mark outlives the model: sites that see it
-wait until a finished site offers the model again, and do not train a second one.
+Each worker that finishes writes a mark (a small record in Redis) with the digest of its weights, and some also publish
+the model. A worker that arrives later, or is still waiting, finishes with that model. In a study the mark outlives the
+model: sites that see it wait until a finished site offers the model again, and do not train a second one.
 
-No single site decides the result. A model is accepted only if its weights have the digest that most finished sites name
-(`degan.storage.runs.provenance`). If the sites end with slightly different models, as on a graph, the medoid of the
-offered ones is taken.
+No single site decides the result. A model is accepted only if its weights have the digest that most finished sites
+report (`degan.storage.runs.provenance`). If the sites end with slightly different models, as on a graph, the medoid of
+the offered models is taken. A slot is the worker number under which a site has written to the relay.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from peers.wire.header import decode_header
 from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
-# How long the mark of a study's site lasts.
+# The time to live of a site's mark in a study.
 STUDY_MARK_S = 10 * 365 * 86_400
 # The poll interval for the marks.
 POLL_S = 1.0
 # The medoid is computed from at most this many models, on about this many values of each vector.
 MOST_OFFERS, COMPARED = 15, 2**16
-# What a state from another machine may raise.
+# The exceptions that decoding a state from another machine may raise.
 MALFORMED = (MessageError, KeyError, TypeError, ValueError, AttributeError)
 
 
@@ -86,7 +86,7 @@ class OfferedModel(NamedTuple):
 
 
 class Rebuilt(NamedTuple):
-    """A model in networks that were built for it."""
+    """A fetched model, loaded into a learner that was built for it."""
 
     learner: Learner
     form: NetworkShape
@@ -104,7 +104,7 @@ def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> Wh
 
 
 def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
-    """The SHA-256 of a model's vectors, without the discriminator where each worker has its own."""
+    """The SHA-256 of a model's vectors, without the discriminator if each worker has its own."""
     own = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
     digest = hashlib.sha256()
     for name, vector in sorted(vectors.items()):
@@ -114,12 +114,12 @@ def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
 
 
 def weights_digest(settings: Experiment, learner: Learner) -> str:
-    """The digest by which marks and reports name the learner's model."""
+    """The digest by which marks and reports identify the learner's model."""
     return _digest(settings, learner.state(_sizes(learner))[0])
 
 
 def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
-    """The learner's model for `mark`; empty if noise keeps it from leaving. `saved` is as in `give`."""
+    """The learner's model for `mark`; empty if noise forbids sending it. `saved` is as in `give`."""
     state = state_to_send(settings, learner, _sizes(learner), saved)
     return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
 
@@ -128,12 +128,12 @@ def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, 
 
 
 def _fitting(bus: Bus, settings: Experiment) -> dict[int, Mark]:
-    """By slot, the marks of a run with these settings."""
+    """The marks of a run with these settings, by slot."""
     return {slot: one for slot, one in provenance.read_marks(settings, bus.finished()).items() if one.fits}
 
 
 def _seated(settings: Experiment, found: Mapping[int, Mark]) -> dict[int, Mark]:
-    """The marks by the current worker number of their seats; a removed seat has none."""
+    """Key the marks by their seats' current worker numbers, dropping removed seats."""
     slots = provenance.by_seat(settings, {slot: one.provenance for slot, one in found.items() if one.provenance})
     return {number: found[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots}
 
@@ -149,13 +149,13 @@ def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
 
 
 def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
-    """What this worker's mark says; None where it has not finished a run with these settings."""
+    """The provenance in this worker's mark; None if it has not finished a run with these settings."""
     found = _seated(settings, _fitting(bus, settings)).get(bus.worker)
     return found.provenance if found else None
 
 
 def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
-    """The seats that have finished this experiment before the seats or another free setting changed."""
+    """The seats that have finished this experiment before the seats or a setting outside its identity changed."""
     found = provenance.read_marks(settings, bus.finished()).values()
     experiment = provenance.experiment_of(settings)
     seats = provenance.seats_of(settings)
@@ -183,7 +183,7 @@ def mark(
 
 
 def mark_taken(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
-    """As `mark`, after `take`. An earlier mark for the same weights stays: it may lead to the model."""
+    """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
     before = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
     if before is None or before.models and models and before.models.get(BOARD) != models.get(BOARD):
         mark(bus, settings, facts, models, is_taken=True)
@@ -205,13 +205,13 @@ def give(
     """Publish this worker's networks at its node, before `mark`. Raises BusError.
 
     Args:
-        facts: those that all workers agree on.
-        saved: the mode's arrays, where the run has noise.
-        classes: how many the networks were built for.
+        facts: the values other than settings on which all workers agree.
+        saved: the mode's checkpoint arrays; needed if the run has noise.
+        classes: the number of classes that the networks were built for.
     """
     layout = _layout(settings, learner, facts)
     state = state_to_send(settings, learner, list(layout.kinds), saved)
-    if state is None:  # With noise, a model that the neighbours have not seen stays here.
+    if state is None:  # With noise, a model that the neighbours have not seen is not sent.
         return
 
     vectors, counters = state
@@ -226,7 +226,7 @@ class Reoffer(NamedTuple):
 
     Attributes:
         must_mark, must_give: whether it writes a new mark, and whether it publishes its model too.
-        warning: why its model is not the run's result; else "".
+        warning: why its model is not the run's result; "" if it is.
     """
 
     must_mark: bool
@@ -237,7 +237,7 @@ class Reoffer(NamedTuple):
 def reoffer(
     bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], models: Mapping[str, Model]
 ) -> Reoffer:
-    """Compare a finished worker's `models_of` with what the nodes have."""
+    """Decide what a restarted, finished worker must publish, by comparing its `models_of` with the nodes' contents."""
     mine = models.get(BOARD)
     before = own_provenance(bus, settings)
     if mine is None:
@@ -256,7 +256,7 @@ def reoffer(
     holder = next((offer.worker for offer in offers if offer.weights == mine.weights), None)
     wanted = provenance.of(settings, bus.worker, facts, models, before is not None and before.is_taken)
     must_mark = holder is None or bus.worker not in found or found[bus.worker].provenance != wanted
-    # One copy is enough, unless it is in our slot: a new mark no longer leads to it.
+    # One copy is enough, unless it is in our slot: a new mark would no longer point to it.
     must_give = must_mark and holder in (None, bus.worker)
 
     voters = [one for worker, one in _seated(settings, found).items() if worker != bus.worker]
@@ -277,14 +277,14 @@ def take(
     prepare: Callable[[], object] | None = None,
     board: str = BOARD,
 ) -> ModelOrigin | None:
-    """Load the model on which the finished workers agree; None where no worker offers it.
+    """Load the model on which the finished workers agree; None if no worker offers it.
 
     This worker's own earlier incarnation may have left it.
 
     Args:
         prepare: called when a model has been found, before it is loaded.
     """
-    # Without a study's identity, a result beside workers that train is that of an earlier run of the same name.
+    # Outside a study, a result that exists while workers are training is from an earlier run of the same name.
     if not settings.security.study and _is_training(bus):
         return None
 
@@ -292,7 +292,7 @@ def take(
     layout = _layout(settings, learner, facts)
     givers = {slot: one.incarnation for slot, one in found.items()}
     if not attendance.is_kept(settings):
-        # These workers delete no marks, so those of an earlier run must not vote.
+        # These workers delete no marks, so the marks may be from an earlier run and must not vote.
         return take_from(bus, settings, givers, layout.fingerprint, learner, prepare, board)
 
     seated = _seated(settings, found) or found
@@ -318,7 +318,7 @@ def take_from(
     prepare: Callable[[], object] | None,
     board: str = BOARD,
 ) -> ModelOrigin | None:
-    """As `take`, from the first of these workers and incarnations that has left a model with this fingerprint."""
+    """Like `take`, but load from the first of these incarnations that has published a model with this fingerprint."""
     offers = _offers(bus, settings, givers, layout_of(digest, _sizes(learner)), board)
     return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
 
@@ -336,7 +336,7 @@ def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] |
 def _offers(
     bus: Bus, settings: Experiment, givers: Mapping[int, str], layout: WholeVectors, board: str
 ) -> Iterator[OfferedModel]:
-    """The intact models of these workers and incarnations, one at a time."""
+    """Yield the intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in givers.items():
         try:
             found = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
@@ -348,7 +348,7 @@ def _offers(
 
 
 def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
-    """Raises one of `MALFORMED`."""
+    """Build an offer from a fetched state. Raises one of `MALFORMED`."""
     counters = {name: int(count) for name, count in values["counters"].items()}
     return OfferedModel(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
 
@@ -356,14 +356,14 @@ def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[
 def _chosen(
     settings: Experiment, found: Mapping[int, Mark], votes: Vote, read: Callable[[int], OfferedModel | None], board: str
 ) -> OfferedModel | None:
-    """The offer that the vote accepts; of several different ones the medoid.
+    """Choose the offer that the vote accepts; if it accepts several different models, choose their medoid.
 
     Args:
-        found: by slot, the marks that may lead to a model.
+        found: the marks that may point to a model, by slot.
         read: returns the model of a slot, if it has one.
     """
     sketches: dict[int, np.ndarray] = {}
-    # The marks of degan 0.2.0 name no weights. Their models are accepted unless a majority names others.
+    # Marks from degan 0.2.0 have no weights digest. Their models are accepted unless a majority reports other weights.
     is_open = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
     offer = None
     for slot, one in found.items():
@@ -402,7 +402,7 @@ def _sketch(vectors: Vectors) -> np.ndarray:
 
 
 def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
-    """By slot, the marks of this experiment, also those from before a change of the seats."""
+    """The marks of this experiment by slot, including marks from before a change of the seats."""
     ours = provenance.experiment_of(settings)
     found = provenance.read_marks(settings, bus.finished())
     return {slot: one for slot, one in found.items() if one.provenance and one.provenance.experiment == ours}
@@ -411,11 +411,12 @@ def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
 def rebuild(
     bus: Bus, settings: Experiment, build: Callable[[NetworkShape], Learner], votes: Vote, board: str = BOARD
 ) -> Rebuilt | None:
-    """The model that the vote accepts; None where no site offers it.
+    """Fetch the model that the vote accepts, and build its networks; None if no site offers it.
 
     Raises:
         BusError: the relay does not answer.
-        MessageError: all models are damaged, of other networks, or of an earlier version that sent no form.
+        MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
+            `NetworkShape`.
     """
     found = of_experiment(bus, settings)
     errors = list[Exception]()
@@ -446,18 +447,18 @@ def rebuild(
 
 
 def vectors_of(left: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
-    """The vectors and values of a model with this fingerprint and these networks. Raises MessageError."""
+    """Decode the vectors and values of a model with this fingerprint and architecture. Raises MessageError."""
     layout = layout_of(digest, _sizes(learner))
     return read_state(layout, left.posted, layout.kinds, BufferPool())
 
 
 def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
-    """The state that a finished site has left on a board; None for none. Raises as `rebuild`."""
+    """Fetch the state that a finished site has published on a board, if any. Raises as `rebuild`."""
     posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
     if posted is None or not posted.entries:
         return None
 
-    # The mark vouches for the settings. The fingerprint also covers facts of the data, which only sites know.
+    # The mark vouches for the settings. The fingerprint also covers properties of the data, which only sites know.
     theirs = decode_header(posted.entries[0].header).f
     _, values = read_state(layout_of(theirs, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool())
     if "sample_shape" not in values:
@@ -497,7 +498,7 @@ class FinishWatch:
         self._next_poll_s = 0.0
 
     def __call__(self) -> Collection[int]:
-        """The sites that have finished the study, without which it must not start again.
+        """Return the sites that have finished the study; it must not start again without them.
 
         Raises:
             LeaseExpiredError: a worker has just finished; the next incarnation takes its model.

@@ -1,6 +1,6 @@
-"""Common initial weights for learners that each build their own, as a script does: those of the lowest worker.
+"""Distributes the lowest worker's initial weights, for learners that initialise independently, as scripts do.
 
-That worker posts them on a board after the rendezvous. Where not all workers follow each other, each one posts what it
+That worker posts them on a board after the rendezvous. If not all workers follow each other, each worker posts what it
 has read, so the weights spread over the graph.
 """
 
@@ -22,7 +22,7 @@ class FirstWeights:
     """Posts or fetches the initial weights of one worker.
 
     Args:
-        fingerprint: of the run.
+        fingerprint: the run's fingerprint.
     """
 
     def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
@@ -35,7 +35,7 @@ class FirstWeights:
         post_state(self._bus, self._layout, INITIAL, 0, vectors, {"counters": counters})
 
     def take(self, peers: Mapping[int, str]) -> bool:
-        """Load the weights from one of these incarnations; returns whether one has them. Raises MessageError."""
+        """Load the weights from one of these incarnations; returns whether any has them. Raises MessageError."""
         for peer, incarnation in sorted(peers.items()):
             with contextlib.suppress(BusError):
                 if found := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):

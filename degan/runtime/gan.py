@@ -1,20 +1,20 @@
 """Separate access to the two networks of a GAN, for an algorithm whose networks learn from those of others.
 
-    fakes = gan.make_fakes(2)                  where the generator is: two batches, as one vector
-    gan.train_discriminator(real, fake)        where a discriminator is: one step on a batch of each
+    fakes = gan.make_fakes(2)                  at the generator: two batches, as one vector
+    gan.train_discriminator(real, fake)        at a discriminator: one step on a batch of each
     feedback = gan.feedback(fake)              how the fakes should change to look real
-    gan.train_generator({0: feedback})         where the generator is: one step with the feedback to the first batch
+    gan.train_generator({0: feedback})         at the generator: one step with the feedback to the first batch
 
-    gan.duel("generator", real, rival)         one step against a discriminator of others
+    gan.duel("generator", real, rival)         one step against another worker's discriminator
     gan.losses(generators, discriminators, latents, real)      who is fitter: all against all
     gan.mix(generators, weights)               at the end: the run's generator is a mixture of these
 
     gan.state("generator"), gan.load_state(...)        a network with its optimiser state, as in a population
     gan.weights(...), gan.loss(...), gan.descend(...)  training without backpropagation
 
-Samples are vectors, float32 (values of a batch,), and so are the networks of others, as `Algorithm.network` gives them.
-Every step passes the non-finite guard: one that cannot be used changes nothing. The losses are shown as those of
-`Algorithm.train`, except for those that a method returns.
+Samples are float32 vectors, one flattened batch each. Other workers' networks are vectors too, as `Algorithm.network`
+returns them. Every step passes the non-finite guard: a step that is not finite changes nothing. Losses are logged like
+those of `Algorithm.train`, unless the method returns them.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Gan:
 
     Args:
         settings: the experiment.
-        training: of this worker, with the learner and its guard.
+        training: this worker's local training, with the learner and its guard.
 
     Attributes:
-        latent: the number of values from which the generator makes a sample.
-        classes, batch_size: of the data.
+        latent: the size of the generator's latent vector.
+        classes, batch_size: the number of classes and the batch size.
         sizes: the number of values of each vector of `state`, by name.
 
     Raises:
@@ -67,16 +67,16 @@ class Gan:
         self.sizes = learner.sizes
         self._shape = (settings.data.batch_size, *learner.sample_shape)
         self._sections = dict(zip((DISCRIMINATOR, GENERATOR), learner.sections("alternating"), strict=True))
-        # The newest fakes, with their graphs.
+        # The newest fakes, with their autograd graphs.
         self._fakes: list[torch.Tensor] = []
         self._losses_of_steps: list[float] = []
 
     def make_fakes(self, batches: int, labels: np.ndarray | None = None) -> np.ndarray:
-        """New samples of the generator: `batches` batches, concatenated.
+        """Generate `batches` batches of samples, concatenated.
 
         Args:
-            labels: of a conditional pair, an integer for each sample. Here and in the next two methods None is the
-                classes in turn, from 0 in each batch.
+            labels: for a conditional GAN, the class of each sample. Here and in the next two methods, None cycles
+                through the classes, starting from 0 in each batch.
         """
         self._fakes = self._split.make_fakes(batches, self._shape[0], labels)
         return np.concatenate([to_numpy(fake).reshape(-1) for fake in self._fakes])
@@ -96,15 +96,15 @@ class Gan:
     def feedback(self, fake: np.ndarray, labels: np.ndarray | None = None) -> np.ndarray:
         """The gradient of the generator's loss at a batch of fakes, of the same size; no weight changes.
 
-        The fakes update its running statistics, as in any generator step. Where the gradient is not finite the
-        feedback is zeros.
+        The fakes update the discriminator's running statistics, as in any generator step. If the gradient is not
+        finite, the feedback is zeros.
         """
         before = self._learner.snapshot()
         gradient, self._training.losses["g_loss"] = self._split.feedback(fake.reshape(self._shape), labels)
         return (gradient if self._guard.passes(gradient, before) else np.zeros_like(gradient)).reshape(-1)
 
     def train_generator(self, feedbacks: Mapping[int, np.ndarray]) -> None:
-        """One step of the generator with the sum of feedbacks, by the number of their batch in the newest fakes."""
+        """One step of the generator on the sum of the feedbacks, keyed by batch index in the newest fakes."""
         fakes = [self._fakes[number] for number in feedbacks]
         gradients = [feedback.reshape(self._shape) for feedback in feedbacks.values()]
         gradient = self._split.generator_gradient(fakes, gradients)
@@ -131,12 +131,12 @@ class Gan:
         Args:
             generators, discriminators: networks as vectors.
             latents: float32 (samples, latent). Losses are comparable only for the same latents.
-            real: as many samples of the data; None where the discriminators' losses are not wanted.
-            loss: as in the settings; None for theirs.
+            real: as many real samples as latents; None if the discriminators' losses are not needed.
+            loss: the name of a loss, as in the settings; None for the configured loss.
 
         Returns:
-            Of the generators, float64 (generators, discriminators). Of the discriminators, the same transposed; without
-            `real` these values are meaningless.
+            The generators' losses, float64 (generators, discriminators), and the discriminators' losses, float64
+            (discriminators, generators). Without `real`, the discriminators' losses are meaningless.
         """
         makers = [self._vectors_of(GENERATOR, one) for one in generators]
         critics = [self._vectors_of(DISCRIMINATOR, one) for one in discriminators]
@@ -146,9 +146,9 @@ class Gan:
         """One step of `generator` or `discriminator` against an opponent; returns the loss.
 
         Args:
-            real: a batch of `Algorithm.data`; of a generator's step only its size counts.
+            real: a batch of `Algorithm.data`; a generator step uses only its size.
             rival: the opponent as a vector; None for the other network of this worker.
-            loss: as in the settings; None for theirs.
+            loss: the name of a loss, as in the settings; None for the configured loss.
         """
         if network not in OPPONENT:
             raise ValueError(f"there is no network {network!r} for a duel; expected generator or discriminator")
@@ -165,11 +165,12 @@ class Gan:
         return None if rival is None else self._vectors_of(OPPONENT[network], rival)
 
     def mix(self, generators: Sequence[np.ndarray], weights: Sequence[float]) -> None:
-        """From now on the run measures, draws and saves a mixture of generators; for `OnEnd.finish`.
+        """Make the run evaluate, sample and save a mixture of generators; for `OnEnd.finish`.
 
         Args:
-            generators: each as `Algorithm.network("ema")`.
-            weights: their shares of the samples. With class statistics a class is drawn from those that hold it.
+            generators: vectors, as `Algorithm.network("ema")` returns them.
+            weights: each generator's fraction of the samples. With class statistics, a class is drawn only from the
+                generators that have it.
         """
         members = [self._vectors_of(names.AVERAGE, one) for one in generators]
         self._learner.mix(members, weights)
@@ -211,10 +212,10 @@ class Gan:
         self._training.load(names.AVERAGE, self._training.network(GENERATOR))
 
     def set_rate(self, network: str, rate: float) -> None:
-        """The learning rate of a network's next steps."""
+        """Set the learning rate of a network's next steps."""
         self._learner.set_rate(network, rate)
 
     def _vectors_of(self, network: str, values: np.ndarray) -> dict[str, np.ndarray]:
-        """The weights and the running statistics in a vector. Raises ValueError: it has another size."""
+        """Split a vector into weights and running statistics. Raises ValueError: it has the wrong size."""
         sizes = self._learner.sizes
         return names.split(values, sizes, names.of_network(sizes, network, has_moments=False))

@@ -1,15 +1,15 @@
-"""The gate: the only way from a worker to its bus.
+"""The gate: checks and records every message that a worker sends on its bus.
 
     message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
 
-A kind that the table does not list for the run is refused, and of a structured message only the fields of
-`degan.storage.runs.outgoing_fields` leave. With `run.record` a message is in the record before it is sent, and one that
-cannot be recorded is not sent. The gate passes on only those attributes of the bus that read or delete, so a new way to
-write has to be added here.
+A message kind that the table in `outgoing` does not list for the run is refused. A structured message may contain only
+the fields listed in `degan.storage.runs.outgoing_fields`. With `run.record`, a message is recorded before it is sent,
+and is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new
+method that writes must be added here.
 
 With `mode.noise` the vectors are clipped and noised before they are encoded
 (`degan.runtime.on_graph.outgoing_pipeline`), because the worker continues training from the noised ones. The gate
-blocks everything else that depends on the data, except the kinds for which the accountant states no epsilon.
+blocks everything else that depends on the data, except the kinds for which the accountant reports no privacy guarantee.
 With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
 
 With `privacy.secure_sum` the table lists no plain answer, loss or metric, so the gate refuses these.
@@ -63,9 +63,9 @@ HARMLESS = frozenset(
     }
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
 )
-# The board for a worker that joins has the name of its incarnation.
+# The board for a joiner is named after the joiner's incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
-# The extras of an answer that are not losses.
+# The extra header fields of an answer that are not losses.
 OF_PROTOCOL = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
 
 Entries = Iterable[tuple[bytes, Buffer]]
@@ -82,12 +82,12 @@ class UnlistedError(SetupError):
 
 
 class Gate:
-    """A `peers.bus.interface.Bus` that checks and records all that leaves. Thread-safe.
+    """A `peers.bus.interface.Bus` that checks and records every outgoing message. Thread-safe.
 
     Args:
         bus: the wrapped bus; closed by `close`.
-        home: the folder of the worker, for the record; None for no record.
-        kinds: those that may leave, if not those of the training.
+        home: the worker's folder, where messages are recorded; None to record nothing.
+        kinds: the message kinds that may be sent; by default, the kinds that training sends.
 
     Raises:
         RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
@@ -150,7 +150,7 @@ class Gate:
         self._bus.post(round, self._passed(entries, board if is_for_one else EVERYBODY, board), kept, board)
 
     def _passed(self, entries: Entries, receiver: str, board: str | None = None) -> Iterator[tuple[bytes, Buffer]]:
-        """The entries, each after its check; `board` is None for a stream."""
+        """Check, record and yield each entry; `board` is None for a stream."""
         for packed, payload in entries:
             header = decode_header(packed)
             kind = header.k if board is None else self._kind_on(board, header.k)
@@ -159,7 +159,7 @@ class Gate:
             yield packed, payload
 
     def _kind_on(self, board: str, name: str) -> str:
-        """The kind of an entry of a board. An algorithm names its own vectors, so the board decides."""
+        """The message kind of a board entry. Algorithms choose their vectors' names, so the board determines it."""
         mode = self._mode
         if board == "result":
             return "final"
@@ -170,7 +170,7 @@ class Gate:
         if board == "masked_sums":
             return board
         if board.partition(".")[0] == "sums":
-            # The board of a site's own term has its number behind a dot.
+            # A site's own term of the sum is on the board `sums.NUMBER`.
             return "total" if board == "sums" and self._has_secure_sum else "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
@@ -244,7 +244,7 @@ class Gate:
         self._bus.mark_finished(note, seconds)
 
     def leave_statistics(self, kind: str, answer: bytes, seconds: float) -> None:
-        """Leave an answer to `degan stats`. It takes the place of the mark, which all sites can read."""
+        """Publish an answer to `degan stats`. It is stored in place of the finished mark, which all sites can read."""
         self._pass(kind, EVERYBODY, answer)
         self._bus.mark_finished(answer, seconds)
 

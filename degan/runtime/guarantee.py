@@ -1,4 +1,4 @@
-"""Counts a step's noisy releases for the accountant. For an algorithm other than gossip, that takes a rehearsal."""
+"""Counts a step's noisy releases for the privacy accountant; algorithms other than gossip need a rehearsal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from degan.training.protocol import Learner
 
 
 def releases_of(settings: Experiment, learner: Learner) -> Releases:
-    """The releases of one step. Raises UsageError: the algorithm fails."""
+    """Count the noisy releases of one step. Raises UsageError: the algorithm fails."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
     found = rehearse(settings, learner)

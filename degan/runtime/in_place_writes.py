@@ -1,11 +1,11 @@
-"""Writes into `self.model` or `self.network(name)` of an algorithm.
+"""Applies an algorithm's in-place writes to `self.model` or `self.network(name)` to the networks.
 
 Both return a copy. Code that keeps it (`m = self.model`) owns it, and may change it without changing the networks.
 A copy that is dropped in the statement that read it has no owner, so whatever was written into it is meant for the
-networks: by an assignment to a slice, by numpy, by torch, or by a function of the user's.
+networks: by an assignment to a slice, by numpy, by torch, or by a user function.
 
 Such a copy is compared with the networks when it is dropped, and the values that differ are loaded. A copy that is
-kept, returned, or given to degan is never compared, so reading costs what it would without this module. The one
+kept, returned, or passed to degan is never compared, so reading costs what it would without this module. The one
 exception is a copy that only feeds an expression, as in `self.model - before`, which costs one more pass.
 """
 
@@ -28,7 +28,7 @@ Result = TypeVar("Result")
 
 
 class ReadLocation(NamedTuple):
-    """Where a call of a function has read a vector. It holds no frame, which would keep the call's variables alive."""
+    """The call and statement that read a vector. Holds no frame, which would keep the call's variables alive."""
 
     frame_id: int
     code: CodeType
@@ -36,7 +36,7 @@ class ReadLocation(NamedTuple):
     line: int
 
     def is_running(self) -> bool:
-        """Whether that call is still in the same statement; one of several lines ends on its first line."""
+        """Whether that call is still in the same statement; a multi-line statement ends on its first line."""
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and not (id(frame) == self.frame_id and frame.f_code is self.code):
             frame = frame.f_back
@@ -44,7 +44,7 @@ class ReadLocation(NamedTuple):
 
 
 class NetworkVector(NamedTuple):
-    """A vector of the networks: `pieces` gives its values in order, perhaps without a copy, and `load` sets them."""
+    """Access to a network vector: `pieces` returns its values in order, possibly as views, and `load` sets them."""
 
     pieces: Callable[[], list[np.ndarray]]
     load: Callable[[np.ndarray], None]
@@ -67,7 +67,7 @@ class WatchedCopy:
 
 
 class Writes:
-    """The copies of one algorithm whose statement may not have ended yet.
+    """Tracks the copies that an algorithm has read in statements that may still be running.
 
     Args:
         log: called once for each source line that writes.
@@ -84,15 +84,15 @@ class Writes:
         self._spare: np.ndarray | None = None
 
     def spare(self, size: int) -> np.ndarray | None:
-        """The memory of a dropped copy: numpy cannot compute in a watched one, and new pages are slow."""
+        """Take a dropped copy's buffer for reuse: numpy cannot reuse a watched copy, and new pages are slow."""
         spare = self._spare
         self._spare = None
         return spare if spare is not None and spare.size == size else None
 
     def watched(self, values: np.ndarray, vector: NetworkVector, reader: FrameType) -> np.ndarray:
-        """A new copy of a vector, as the array for the statement that runs in `reader`."""
+        """Start watching a new copy of a vector; returns the array for the statement that runs in `reader`."""
         place = ReadLocation(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
-        # A slice of this array keeps it alive, where that of a plain view would keep only `values` alive.
+        # A slice of this array keeps it alive, whereas a slice of a plain view would keep only `values` alive.
         given = np.asarray(values.data)
         # In a loop this replaces the copy of the previous iteration, which has outlived its statement.
         watch = weakref.ref(given, lambda _: self._dropped(place))
@@ -100,7 +100,7 @@ class Writes:
         return given
 
     def before_change(self, *arguments: object) -> None:
-        """Note a call of the algorithm that may change the networks; the copies among its arguments are just values."""
+        """Call before the networks may change; copies among the arguments are treated as plain values."""
         if not self._copies:
             return
         arrays = [one for one in arguments if isinstance(one, np.ndarray)]
@@ -111,7 +111,7 @@ class Writes:
                 copy.original = np.concatenate(copy.vector.pieces())
 
     def unwatched(self, vectors: Result) -> Result:
-        """The result of a method, with each copy as the array that owns its memory, which a buffer pool requires."""
+        """Replace each watched copy in a result by the array that owns its memory, as a buffer pool requires."""
         if not self._copies or not isinstance(vectors, dict):
             return vectors
         owners = {id(copy.given()): copy.values for copy in list(self._copies.values())}

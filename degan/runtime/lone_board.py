@@ -1,8 +1,8 @@
 """The exchange of lone models after a run with `run.cross_test`.
 
-A site trains its lone model after it has left its peers, which may take hours. Meanwhile it posts a heartbeat on the
-board `lone_state`; then it posts the model on `lone_model`, if it shares one, and a final state. A site waits for a
-peer only while that peer shows signs of life, so an absent site delays nobody.
+A site trains its lone model (the baseline without peers) after it has left the run, which may take hours. Meanwhile it
+posts a heartbeat on the board `lone_state`; then it posts the model on `lone_model`, if it shares one, and a final
+state. A site waits for a peer only while that peer shows signs of life, so an absent site delays nobody.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from peers.session.lease import heartbeat_s
 from peers.session.states import fetch_state, layout_of, post_state
 from peers.types import Lease, RoundQuery
 
-# The poll interval grows from the first to the second.
+# The poll interval grows from FIRST_POLL_S to LAST_POLL_S.
 FIRST_POLL_S, LAST_POLL_S = 0.02, 1.0
 TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"
 
 
 def leases_of(bus: Bus) -> dict[int, Lease]:
-    """The leases of the followed workers; a node that does not answer has none."""
+    """The leases of the followed workers; nodes that do not answer are skipped."""
     found: dict[int, Lease] = {}
     for server in range(len(bus.servers)):
         with contextlib.suppress(BusError):
@@ -43,10 +43,10 @@ class LoneBoard:
     """One site's part in the exchange.
 
     Args:
-        bus: follows all other training workers.
+        bus: a bus that follows all other training workers.
         learner: a scratch learner, into which each model is loaded.
-        facts: those on which all workers agree.
-        now: monotonic seconds.
+        facts: the values other than settings on which all workers agree.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class LoneBoard:
 
     @contextlib.contextmanager
     def announcing(self) -> Iterator[None]:
-        """A context in which the other sites wait for this site's lone model."""
+        """Post heartbeats during this context, so that the other sites wait for this site's lone model."""
         done = threading.Event()
 
         def beat() -> None:
@@ -95,13 +95,13 @@ class LoneBoard:
     def models(self, is_stopped: Callable[[], bool], log: Callable[[str], None]) -> Iterator[int]:
         """Load the lone model of each other worker into the learner, as it arrives, and yield that worker."""
         bus, settings = self._bus, self._settings
-        # A site leaves its report between its lease and its first heartbeat.
+        # A site writes its report between the end of its lease and its first heartbeat.
         timeout_s = settings.bus.lease_s + BRIEF_S
         pending = {worker: self._now() for worker in range(settings.workers) if worker != bus.worker}
         beats: dict[int, object] = {}
         poll_s = FIRST_POLL_S
         while pending and not is_stopped():
-            # The leases first: a worker leaves its mark before it releases its lease.
+            # Read the leases first: a worker writes its mark before it releases its lease.
             live, finished = leases_of(bus), final_model.marks(bus, settings)
             for worker in list(pending):
                 incarnation, state, beat = self._read(worker)
@@ -128,7 +128,7 @@ class LoneBoard:
         self._bus.keep(LONE_STATE, self._settings.bus.keep_result_h * 3600)
 
     def _read(self, worker: int) -> tuple[str, object, object]:
-        """The worker's newest incarnation, its state, and the number of its post; None without one."""
+        """A worker's newest incarnation, its state and its post's number; ("", None, None) if there is no post."""
         with contextlib.suppress(BusError, *final_model.MALFORMED):
             incarnation = self._bus.last(worker)
             if found := incarnation and fetch_state(

@@ -1,7 +1,8 @@
-"""A worker from its rendezvous to its end: its lease, the failures of its threads, and the shutdown.
+"""A worker's session, from rendezvous to shutdown: its lease, the failures of its threads, and cleanup.
 
-The lease begins before the pattern of the exchange exists, because that needs the result of the rendezvous. A failure
-in between is kept, and raised as soon as the pattern has started.
+A pattern is the object that exchanges vectors: `Exchange`, `Neighbours` or `LeaderRounds`. The lease begins before the
+pattern exists, because the pattern needs the result of the rendezvous. A failure in between is stored, and raised as
+soon as the pattern has started.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | LeaderRounds)
 
 
 def changed_at_site(settings: Experiment) -> list[str] | None:
-    """The agreed settings in which a site departs from its invitation; None for a worker that is in no study."""
+    """The agreed settings in which a site differs from its invitation; None outside a study."""
     return None if settings.security.study is None else os.environ.get(INVITED, "").split()
 
 
@@ -57,11 +58,12 @@ class Meeting(Generic[Pattern]):
         bus: closed by `close`.
         agreed: the values on which all workers must agree.
         near: the workers that this one meets; None for all peers of the bus.
-        follows_all: whether these are all other workers.
+        follows_all: whether its peers are all other workers.
         may_replay: whether missed entries can be read again, so that a restart need not be a join.
         peer_info: metadata about this worker for its peers.
-        is_awaited: whether peers wait for this worker's steps. If not, it outlives its lease and their end.
-        sum_of: makes this worker's part in a sum over all sites.
+        is_awaited: whether peers wait for this worker's steps. If not, it continues after its lease has expired or its
+            peers have finished.
+        sum_of: creates this worker's side of a sum over all sites.
     """
 
     def __init__(
@@ -131,7 +133,7 @@ class Meeting(Generic[Pattern]):
     def _begin_alike(self, first: FirstWeights, start: Start) -> None:
         """Fetch the common initial weights, or post them."""
         if start.kind != "together":
-            # A joiner needs them only while no round has been merged; a replay cannot do without.
+            # A joiner needs them only while no round has been merged; a replay always needs them.
             if not first.take(start.incarnations) and start.kind == "replay":
                 raise StalledError("no peer has the initial weights of this worker's first incarnation")
             return
@@ -165,7 +167,7 @@ class Meeting(Generic[Pattern]):
 
     @contextlib.contextmanager
     def joining(self) -> Iterator[None]:
-        """Around the fetch of a peer's state. Raises LeaseExpiredError: it did not arrive; meet the others again."""
+        """Wrap the fetch of a peer's state. Raises LeaseExpiredError if it fails, to force a new rendezvous."""
         try:
             yield
         except (StalledError, BusError, MessageError) as error:

@@ -1,4 +1,4 @@
-"""The interface of a runner: `Mode` is what the worker's loop calls, and `Runner` adds how one is made."""
+"""The interface of a runner: `Mode` is what the worker's loop calls, and `Runner` adds construction."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Mode(Protocol):
 
     Attributes:
         is_shared: at a sync point all workers hold the same model.
-        ends_alike: the workers end with one model, or nearly so. One that was absent at the end fetches it.
+        ends_alike: the workers end with (nearly) the same model. A worker that was absent at the end fetches it.
     """
 
     is_shared: bool
@@ -42,20 +42,20 @@ class Mode(Protocol):
 
         Args:
             checkpoints: the steps of usable checkpoints, newest last; empty for a fresh start.
-            saved: the values of the mode (from `state`) in the newest of these checkpoints.
+            saved: the mode's values (from `state`) in the newest of these checkpoints.
             load: see `Load`.
         """
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
-        """Train one step on as many batches as the mode needs; returns the losses, empty if this worker had no part.
+        """Train one step on as many batches as the mode needs; returns the losses, empty if this worker sat out.
 
         Args:
             next_batch: returns the next samples of this worker's shard, with their labels.
-            is_sync_point: whether something is saved or shown after this step.
+            is_sync_point: whether something is saved or evaluated after this step.
         """
 
     def synchronise(self, step: int) -> bool:
-        """At a sync point: synchronise the workers' models; False if this worker has no model of this step to show."""
+        """At a sync point: synchronise the workers' models; False if this worker has no model for this step."""
 
     def finish(self) -> None:
         """After the last step: exchange and apply what is outstanding."""
@@ -70,7 +70,7 @@ class Mode(Protocol):
         """Whether the workers stop after `step`."""
 
     def company(self) -> MembershipView:
-        """The peers that are here, and those that are lost; called after each step."""
+        """The live peers and the lost peers; called after each step."""
 
     def is_first(self) -> bool:
         """Whether this worker writes the files that a run has only once: it is the lowest live worker."""
@@ -107,7 +107,7 @@ class Runner(Mode):
     @classmethod
     @abstractmethod
     def open(cls, context: Context) -> Runner:
-        """Connect, and make the runner of one worker.
+        """Connect, and create one worker's runner.
 
         Raises:
             UsageError, peers.errors.SetupError: the algorithm fails, or a Redis cannot be used.
@@ -120,4 +120,4 @@ class Runner(Mode):
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
-        """Check the settings that only the runner can validate, such as a file that they name. Raises UsageError."""
+        """Check the settings that only the runner can validate, such as a file path. Raises UsageError."""

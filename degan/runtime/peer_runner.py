@@ -15,7 +15,7 @@ from peers.types import MembershipView
 
 
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
-    """The bus of a worker. Arguments and errors as for `degan.runtime.connect.open_bus`."""
+    """Open a worker's bus. Arguments and errors as for `degan.runtime.connect.open_bus`."""
     return open_bus(
         context.settings, context.worker, context.log, context.may_take_over, context.needs, peers, later, context.home
     )
@@ -25,11 +25,11 @@ class PeerRunner(Runner, Generic[Pattern]):
     """The base of a runner on one pattern of `peers`.
 
     Args:
-        context, bus: of this worker; `close` closes the bus. Both are attributes.
+        context, bus: this worker's context and bus; `close` closes the bus. Both are attributes.
 
     Attributes:
-        meeting: the lease, the rendezvous and the pattern; a subclass makes it.
-        attack: of a byzantine worker; None for an honest one.
+        meeting: the lease, the rendezvous and the pattern; a subclass creates it.
+        attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
         rounds_a_step: the number of rounds of the pattern in one step of the algorithm.
     """
 
@@ -47,12 +47,12 @@ class PeerRunner(Runner, Generic[Pattern]):
         return self._bus
 
     def take_over(self, vectors: Vectors, counters: Counters) -> None:
-        """Load the state that a peer has given to this joiner. Raises KeyError, ValueError."""
+        """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""
         self._learner.load(vectors, {name: int(counters[name]) for name in self._learner.state(list(vectors))[1]})
 
     @property
     def stop_at(self) -> int | None:
-        """The step after which the workers have agreed to stop; None for none."""
+        """The step after which the workers have agreed to stop, if any."""
         return self.meeting.pattern.roster.stop_at
 
     def is_stopping(self, step: int) -> bool:

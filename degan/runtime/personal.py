@@ -1,4 +1,4 @@
-"""A worker's personal model: the candidate that is best on validation data like its own.
+"""A worker's personal model: the candidate that is best on validation data that resembles the worker's own.
 
 | candidate | is |
 | --- | --- |
@@ -7,11 +7,12 @@
 | `fine-tuned` | the joint model after a short training on the worker's data |
 | `blend` | the mean of the weights of the lone model and the joint one |
 
-A pretrained classifier is not trained. Its blends are computed from the worker's own sums and a share of the others'.
+A pretrained classifier is not trained. Its blends are computed from the worker's own sums and a fraction of the
+others'.
 
-All are the same network, so a personal model is used and exported as any other. A small validation part often prefers
-a worse model by chance, so the lone model stays unless another is ahead by about one standard error of the paired
-difference. `benchmarks/personal.py` measures this rule.
+All candidates have the same architecture, so a personal model is used and exported like any other. A small validation
+set often prefers a worse model by chance, so the lone model stays unless another is ahead by about one standard error
+of the paired difference. `benchmarks/personal.py` measures this rule.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from degan.storage.runs.verdict import ALONE, Personal
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
 OTHERS_WEIGHTS = 0.01, 0.1, 0.3
-# The lead that a candidate needs, as a share of the margin of the 95% interval.
+# The lead that a candidate needs, as a fraction of the half-width of the 95% interval.
 LEAD = 0.5
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
 
 
 def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> str:
-    """The best candidate among those that are clearly ahead of the lone model, or else that.
+    """Choose the best of the candidates that are clearly ahead of the lone model, or else the lone model.
 
     Args:
-        rows: of each candidate on the same validation cases.
-        tick: as of `degan.metrics.paired.of_wholes`.
+        rows: each candidate's results on the same validation cases.
+        tick: as for `degan.metrics.paired.of_wholes`.
     """
     name, _ = comparison.ranking(rows[ALONE])
     sign = 1 if metrics.kind_of(name).better == "higher" else -1
@@ -59,7 +60,7 @@ def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) ->
 
 
 def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
-    """The choice among these validation rows, which may be empty, with the evidence for it."""
+    """Choose from these validation results, which may be empty; returns the choice and the evidence for it."""
     if not rows:
         return Personal(ALONE, why_not=NO_VALIDATION)
     values = {candidate: number(comparison.ranking(one)[1].value) for candidate, one in rows.items()}
@@ -73,7 +74,7 @@ def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None)
 
 
 def blended(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The mean of two models' tensors; integer tensors and other values come from the first."""
+    """The mean of two models' tensors; integer tensors and other values come from `first`."""
 
     def mean(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
         has_mean = isinstance(one, torch.Tensor) and (one.is_floating_point() or one.is_complex())

@@ -1,10 +1,11 @@
-"""The algorithm of a run with `privacy.epsilon`: each round is one stage of a `degan.research.privacy.recipe`.
+"""Differentially private training (`privacy.epsilon`): each round runs one stage of a recipe.
 
-The stage is in the shared vectors, so a void round is repeated, and a new leader continues. A stage counts only with
-the answers of all sites: later sums are divided by the counts of the first.
+Recipes are defined in `degan.research.privacy.recipe`. The stage number is in the shared vectors, so a void round is
+repeated, and a new leader continues from it. A stage completes only if all sites answer, because later stages divide
+their sums by the sample counts from the first stage.
 
-With full noise a site answers the same request with the same noise, which reveals nothing new and is not charged
-again. With shared noise two sums must never have the same noise, so every answer is drawn and charged.
+If each site adds all the noise itself, it answers a repeated request from a cache, which uses no further privacy
+budget. If the noise is split across sites, it must never be reused, so every answer samples new noise and uses budget.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ MODEL, STAGE, STATE, SUMS = "model", "stage", "state", "sums"
 
 
 def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
-    """The recipe of an experiment with an epsilon, for the network of this learner."""
+    """Return the differentially private training procedure for this learner's network."""
     if isinstance(settings.model, PrivateGenerator):
         generator = learner.modules[GENERATOR]
         assert isinstance(generator, Generator), "the settings name it"
@@ -73,7 +74,7 @@ class PrivateRounds(OnRounds):
             self._answered = request, site.release(self._stage(asked), self._state(asked))
         self.note(stage=self._stage(asked))
         if site.tick_s:
-            # The time of the computation grows with the number of images.
+            # Pad the time to a multiple of `tick_s`, because it would reveal the number of images.
             time.sleep(-(time.monotonic() - began_s) % site.tick_s)
         return {SUMS: self._answered[1].copy()}
 
@@ -102,7 +103,7 @@ class PrivateRounds(OnRounds):
         return {name: array.astype(np.float64) for name, array in found.items()}
 
     def _packed(self, model: np.ndarray, stage: int, state: State) -> Vectors:
-        """The inverse of `_stage` and `_state`, into the memory of `model`."""
+        """Pack the stage and the state into the shared vectors. Modifies `model` in place."""
         for name, layer in self.layers.items():
             if (tensor := state.get(name.partition(".")[2])) is not None:
                 model[layer.part] = tensor.ravel()

@@ -25,7 +25,7 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
 from degan.training.protocol import Learner
 
-# The number of steps for a small model; a large one gets as many as add up to about `VALUES` values.
+# The number of steps for a small model; a large model gets about `VALUES / size` steps.
 STEPS, VALUES = 8, 20_000_000
 
 Sizes = dict[str, int]
@@ -35,11 +35,11 @@ class Rehearsal(NamedTuple):
     """The vectors that an algorithm sends.
 
     Attributes:
-        given: the vectors of an exchange, the shared ones of rounds, or those at the end: number of values by name.
-        exchanges: in one step.
-        is_direct: whether each neighbour gets vectors of its own.
-        is_offered: whether a vector travels only when it has changed.
-        asked: the vectors that a cohort gets; None where these are the shared ones.
+        given: the sizes, by name, of the vectors of an exchange, the shared vectors of rounds, or the final bundle.
+        exchanges: the number of exchanges per step.
+        is_direct: whether each neighbour is sent different vectors.
+        is_offered: whether a vector is sent only when it has changed.
+        asked: the vectors that a cohort gets; None if it gets the shared vectors.
         answer: the vectors of an answer.
         learns: whether the leader takes steps of its own optimiser as it merges the answers.
     """
@@ -58,10 +58,10 @@ NOTHING = Rehearsal({}, exchanges=0)
 
 
 def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
-    """The vectors that the algorithm of the settings sends, with the networks of a learner.
+    """Dry-run the configured algorithm with the sizes of a learner's networks, to find the vectors that it sends.
 
     Raises:
-        UsageError: the algorithm fails, or does not send the same in each step.
+        UsageError: the algorithm fails, or does not send the same vectors in each step.
     """
     if settings.has_epsilon:
         # A recipe declares its sums, and is never run without a ledger.
@@ -70,7 +70,7 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
         model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
         given, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
         return Rehearsal(given, answer=answer)
-    # Built-in algorithms send the same in each step.
+    # Built-in algorithms send the same vectors in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)
 
@@ -106,7 +106,7 @@ class NoPeers(AllExchange, GraphExchange):
 
         if not callable(each):
             raise ValueError("each vector needs a name, as in exchange(model=self.model)")
-        # As in a run, the neighbours' vectors come first, and then our own.
+        # As in a real run, the neighbours' vectors come first, and then our own.
         sizes_of(each(1))
         own = each(0)
         self.exchanges.append(Rehearsal(sizes_of(own), is_direct=True))
@@ -153,7 +153,7 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
 
 
 def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
-    """The exchanges of each step, which must be the same ones. Raises UsageError."""
+    """Check that all steps make the same exchanges, and summarise them. Raises UsageError."""
     for number, exchanges in enumerate(steps, start=1):
         if len(exchanges) != len(steps[0]):
             raise UsageError(
@@ -174,7 +174,7 @@ def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
 def _rounds(
     driver: Driver, training: Training, settings: Experiment, shared: Any, next_batch: Callable[[], Batch], steps: int
 ) -> Rehearsal:
-    """The rounds of a worker that leads, and is its own cohort. Raises UsageError."""
+    """Rehearse rounds with a worker that leads and is its own cohort. Raises UsageError."""
     name = settings.mode.algorithm
     given = returned(name, "start", shared)
     found = []
@@ -209,7 +209,7 @@ def _rounds(
 
 
 def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:
-    """Some steps, and the end of a worker that gets no vectors from others. Raises UsageError."""
+    """Rehearse a few steps and the final exchange, without vectors from other workers. Raises UsageError."""
     found: list[Sizes] = []
     for step in range(1, steps + 1):
         driver.step(step, next_batch)

@@ -17,7 +17,7 @@ from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import kept_entries
 from peers.wire.layout import payloads_of
 
-LEADERS = 3  # The number of workers that may lead, where the settings name none.
+LEADERS = 3  # The number of workers that may lead, if `mode.leaders` is not set.
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Requirements:
         return self.outbox_bytes + self.state_bytes
 
     def __str__(self) -> str:
-        """The text for the line at a worker's start."""
+        """The text for the log message at a worker's start."""
         outbox, state = self.outbox_bytes / 2**20, self.state_bytes / 2**20
         return f"at most {outbox:,.1f} MiB of streams and {state:,.1f} MiB of states on this node's Redis"
 
@@ -57,7 +57,7 @@ def leader_outbox_bytes(layout: RoundLayout, streams: list[tuple[str, ...]]) -> 
     """The bytes of a worker's full streams in a leader-based mode.
 
     Args:
-        streams: for each stream the kinds of vectors that may fill it.
+        streams: for each stream, the kinds of vectors that may fill it.
     """
     entries = kept_entries(layout)
     return sum(entries * max(entry_bytes(*layout.kinds[kind]) for kind in kinds) for kinds in streams if kinds)

@@ -1,4 +1,4 @@
-"""MD-GAN's step of a GAN in pieces, for two networks that are on different workers.
+"""MD-GAN's training step, split up for a generator and a discriminator that are on different workers.
 
 The generator's gradient follows from the chain rule: a discriminator finds the gradient of the generator's loss at the
 fakes, its feedback, and the generator propagates that back.
@@ -18,7 +18,7 @@ from degan.training.flat import to_numpy
 from degan.training.gan_pair import GanPair
 from degan.training.names import GENERATOR
 
-# The name of its loss scale.
+# The name of the loss scale for the feedback's backward pass.
 FEEDBACK = "feedback"
 
 
@@ -29,10 +29,10 @@ class SplitStep:
         self._pair = pair
 
     def make_fakes(self, batches: int, size: int, labels: np.ndarray | None = None) -> list[torch.Tensor]:
-        """`batches` times `size` samples of G in its training mode, (size, *sample_shape), with their graphs.
+        """Generate `batches` batches (size, *sample_shape) with G in training mode, keeping their autograd graphs.
 
         Args:
-            labels: int64 (batches * size,); here and below None is the classes in turn in each batch.
+            labels: int64 (batches * size,); here and below, None cycles through the classes in each batch.
         """
         of_batches = [None] * batches if labels is None else np.split(labels, batches)
         return [called(self._pair.generator, self._pair.draw(size), self._on_device(some)) for some in of_batches]
@@ -68,7 +68,7 @@ class SplitStep:
         return to_numpy(gradient), float(loss.detach())
 
     def generator_gradient(self, fakes: list[torch.Tensor], feedbacks: list[np.ndarray]) -> np.ndarray:
-        """G's gradient: the feedbacks to fakes of `make_fakes`, propagated back through G."""
+        """G's gradient: the feedbacks on the fakes from `make_fakes`, propagated back through G."""
         pair = self._pair
         pair.generator.clear_gradient()
         pairs = zip(fakes, feedbacks, strict=True)

@@ -18,7 +18,7 @@ CONSTANT = np.float32(1e-3)
 
 
 class StandIn(Learner):
-    """A learner without networks, and its data; it has the methods that an algorithm can reach.
+    """A learner without networks that also supplies dummy batches; it has the methods that an algorithm can reach.
 
     Attributes:
         drawn: the number of batches that were asked for, or used again.

@@ -1,13 +1,13 @@
 """A sum over all sites, before the first step: each worker has a term, and all get the same total.
 
-    offer     before the rendezvous: our term -> our board; after a resume the total that we have
-    gather    after it: the terms of all, added in the order of the workers; or a peer's total -> our board and folder
+    offer     before the rendezvous: our term -> our board; after a resume, the stored total instead
+    gather    after it: all terms, added in worker order; or a peer's total -> our board and folder
 
 A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
 the terms on. A worker that joins late or restarts takes the total that the others have.
 
-Invariants: a total has exactly one term of every seat. Without one nobody trains: a worker waits, logs for
-whom, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
+Invariants: a total has exactly one term from every seat. Nobody trains without a total: a worker waits, logs whom it
+waits for, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from peers.session.rendezvous import Start
 from peers.session.states import fetch_state, layout_of, post_state
 from peers.types import RoundQuery
 
-# The board of the total. That of a term has a dot and its worker's number appended.
+# The board of the total. A term's board is `sums.WORKER`.
 BOARD = "sums"
 VECTOR = "values"
 FIRST_POLL_S, LAST_POLL_S = 0.01, 0.5
@@ -40,11 +40,11 @@ FIRST_LINE_S, LAST_LINE_S = 5.0, 600.0
 
 
 class SumOverSites:
-    """One worker's part. Only the main thread calls it.
+    """One worker's side of the sum. Only the main thread calls it.
 
     Args:
         agreed: the values on which all workers agree; a term with other values is never read.
-        summed: has this worker's term, and takes the total.
+        summed: provides this worker's term, and receives the total.
     """
 
     def __init__(self, context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
@@ -77,7 +77,7 @@ class SumOverSites:
         self._post(BOARD, total.values, {"terms": total.terms})
 
     def gather(self, start: Start, check: Callable[[], None]) -> None:
-        """After the rendezvous: give the total to the network.
+        """After the rendezvous: wait for the total, and pass it to the network.
 
         Args:
             check: called between two polls; raises the failure of another thread.

@@ -26,7 +26,7 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
     """Try the user's functions, if there are any. The learner and the shard are left unchanged.
 
     Raises:
-        UsageError: one of them cannot be used, or not in this mode.
+        UsageError: a function is invalid, or cannot be used in this mode.
     """
     if learner.sample_shape and user_code.optional("collate_fn") is not None and learner.settings.model is None:
         raise UsageError("your collate_fn needs your own dataset, network and loss; add these, or leave it out")
@@ -72,7 +72,7 @@ def _check_loss(learner: GradientLearner, shard: Shard) -> None:
 
 
 def _next_gradient(learner: GradientLearner, shard: Shard) -> Step:
-    """The step of the next batch that the user's code does not skip. Raises UsageError: it skips a whole epoch."""
+    """The gradient and losses of the next batch that user code accepts. Raises UsageError: it skips a whole epoch."""
     for _ in range(shard.batches_per_epoch + 1):
         step = learner.gradients((0, learner.size), shard.next_batch())
         if not learner.has_skipped:

@@ -43,26 +43,27 @@ class Training:
     Args:
         settings: the experiment; its mode has `updates` or `order`, and may have `local_steps`.
         learner: the networks that are trained.
-        log: called with each log line.
+        log: called with each log message.
         vectors: the names of the learner's vectors that `model` has; None for all trained values and statistics.
-        steps: local steps of one `train`; None for those of the settings.
+        steps: local steps of one `train`; None for the configured number.
         allocate: returns memory that the runner reuses, for the vectors of a `zero_copy` algorithm.
 
     Attributes:
-        steps, time_s: how many local steps one `train` takes; or, unless None, for how long it takes them.
+        steps, time_s: how many local steps one `train` takes or, if `time_s` is not None, for how long it trains.
         vectors: as given.
-        size, samples, sample_shape: of the learner.
-        on_repeat: called when a batch is used again, which the arena counts as work.
+        size, samples, sample_shape: the learner's attributes of these names.
+        on_repeat: called when a batch is used again, which the arena (the simulator) counts as work.
         guard: counts the gradients that could not be used.
-        losses: the metrics of this step by name; a note replaces the training metric of the same name.
+        losses: the metrics of this step by name; a value from `Algorithm.note` replaces the training metric of the same
+            name.
         noted: the names of all notes so far.
-        taken: by section, the steps of its optimiser in this step of the algorithm.
-        is_fresh: whether the newest gradient of this worker was usable, so that a result of zeros counts as well.
-        is_in_pass: whether the learner's own pass has begun, and has no result.
-        counters: loaded with a `model` that has the moments of the optimisers.
+        taken: the number of optimiser steps of each section in this step of the algorithm.
+        is_fresh: whether the newest gradient of this worker was usable, so that a zero gradient is applied too.
+        is_in_pass: whether the learner's own pass has begun, but has not returned.
+        counters: the step counts to load with a `model` that includes the optimisers' moments.
         copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
         is_loading: whether `load` and `load_model` change the networks; False while `start` runs again at a resume.
-        loads: how often they have done so.
+        loads: how many times they have changed the networks.
         variances: checks the running variances that were loaded.
         writes: loads what the algorithm writes into its copies of the networks.
     """
@@ -184,7 +185,7 @@ class Training:
 
     @contextlib.contextmanager
     def counting(self, steps: int) -> Iterator[None]:
-        """A context in which the optimiser state in a loaded `model` is that after `steps` steps."""
+        """Within this context, loading a `model` with optimiser state sets the optimisers' step counts to `steps`."""
         self.counters = {names.network_of(name): steps for name in self.vectors or () if names.is_moment(name)}
         try:
             yield
@@ -248,7 +249,7 @@ class Training:
             refuse_steps()
 
     def data(self, batches: int) -> Iterator[Batch]:
-        """As `Algorithm.data`; a `zero_copy` algorithm gets the samples where they are, and any other on the host."""
+        """As `Algorithm.data`; samples are moved to the CPU, unless the algorithm is `zero_copy`."""
         for batch in self._batches(batches):
             is_away = self.copies and self.sample_shape and not batch.samples.is_cpu
             yield Batch(batch.samples.cpu(), batch.labels) if is_away else batch
@@ -306,7 +307,7 @@ class Training:
     def _corrected_on_device(
         self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section
     ) -> torch.Tensor:
-        """Raises ValueError: the result differs from the gradient in type, shape or device."""
+        """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
         resident = self.learner.resident()
         assert resident is not None, "the gradient is on an accelerator"
         weights = resident[0][slice(*section)]
@@ -319,7 +320,7 @@ class Training:
         return self.guard.zero_unless_usable(found)
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
-        """As `Algorithm.gradient`; zeros without data, and where the gradient cannot be used."""
+        """As `Algorithm.gradient`; zeros if there is no data, or if the gradient cannot be used."""
         self._check_steps()
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
@@ -340,7 +341,7 @@ class Training:
         return gradient
 
     def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
-        """As `apply` of the next `gradient`, which a function changes in between; False without accelerator or data."""
+        """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""
         if self.learner.resident() is None or self._next_batch is None:
             return False
         gradient = self._gradient()
@@ -356,7 +357,7 @@ class Training:
         return True
 
     def _readable(self, values: np.ndarray) -> np.ndarray:
-        """The learner's memory for the algorithm: a copy, unless that is `zero_copy`."""
+        """Copy the learner's memory for the algorithm, unless the algorithm is `zero_copy`."""
         return values.copy() if self.copies else values
 
     def apply(self, gradient: np.ndarray) -> None:
@@ -388,5 +389,5 @@ def _form(values: torch.Tensor) -> str:
 
 
 def _writable(values: np.ndarray) -> np.ndarray:
-    """The values; a copy of a read-only array, about which torch would warn."""
+    """Copy a read-only array, about which torch would warn; return any other array unchanged."""
     return values if values.flags.writeable else values.copy()

@@ -1,4 +1,4 @@
-"""A run in which every parameter is local has nothing to exchange, and is the local mode."""
+"""A run in which every parameter is local has nothing to exchange, and runs as the local mode."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from degan.training.protocol import Learner
 
 
 class Unshared(Local, frozen=True, tag="local"):
-    """The local mode, with as many batches in a step as the mode that it stands for."""
+    """The local mode, with as many batches in a step as the mode that it replaces."""
 
     local_steps: int = 1
 

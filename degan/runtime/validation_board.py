@@ -27,9 +27,9 @@ from peers.errors import BusError, MessageError
 from peers.session.states import fetch_state, layout_of, post_state
 from peers.types import RoundQuery
 
-# The poll interval grows from the first to the second.
+# The poll interval grows from FIRST_POLL_S to LAST_POLL_S.
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
-# For how long the last post can be read after a worker's end.
+# How long the last post stays readable after a worker has exited.
 KEPT_S = 600.0
 
 
@@ -70,14 +70,14 @@ class ValidationBoard:
         self._are_all_in = bool(settings.data.validation or settings.run.patience)
 
     def begin(self, step: int, choice: BestRoundChoice, has_figures: bool) -> None:
-        """Let the others wait for this worker from the round after `step` on. Raises BusError."""
+        """Make the other workers wait for this worker's metrics, from the round after `step` on. Raises BusError."""
         if has_figures or self._are_all_in:
             self._post(ValidationPost(step, choice, heard=frozenset([self._bus.worker])))
             for peer, is_live in self._peers().items():
                 self._read(peer, is_live)
 
     def judge(self, step: int, choice: BestRoundChoice, figure: ValidationScore | None) -> BestRoundChoice:
-        """The choice after the round of `step`; `choice` itself where nobody has validation data. Raises BusError."""
+        """Update the choice with the metrics of `step`; unchanged if nobody has validation data. Raises BusError."""
         if self._posted is None and (self._settings.deals_samples or not self._has_anybody_posted()):
             return choice
 
@@ -124,7 +124,7 @@ class ValidationBoard:
         heard = set(mine.heard)
         awaited = set(mine.awaited)
         choice = mine.choice
-        # The leases first: a worker posts before it ends.
+        # Read the leases first: a worker posts before it ends.
         for peer, is_live in self._peers().items():
             post = self._read(peer, is_live)
             if post is not None and (post.choice.step > choice.step or post.choice.metric and not choice.metric):
@@ -154,7 +154,7 @@ class ValidationBoard:
         return found
 
     def _read(self, peer: int, is_live: bool) -> ValidationPost | None:
-        """A peer's newest post. Of a peer that is gone, only that of an incarnation that this worker has met."""
+        """A peer's newest post. For a peer that is gone, reads only an incarnation that this worker has met."""
         try:
             incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
             self._met[peer] = incarnation

@@ -1,8 +1,9 @@
-"""The check that an algorithm has not made a running variance of BatchNorm negative.
+"""Checks that an algorithm has not made a running variance of BatchNorm negative.
 
 `self.model` ends with the running statistics. A mean of variances is a variance, but momentum or any other
 extrapolation can cross zero. Training does not read them, so the losses look fine while every evaluation is NaN. Later
-steps may make the variance positive again, so it is logged at once, and an error only in the result of the last step.
+steps may make the variance positive again, so it is logged at once, and is an error only in the result of the last
+step.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class Variances:
     def check(self) -> None:
         """As `warn`; in the last step also check the network that the run evaluates.
 
-        A built-in algorithm only averages variances. There the cause is a peer or a codec, and a peer must not be able
-        to stop this worker.
+        A built-in algorithm only averages variances. In that case the cause is a peer or a codec, and a peer must not
+        be able to stop this worker.
 
         Raises:
             UsageError: a custom algorithm has left a variance with which that network gives NaN.

@@ -20,17 +20,17 @@ from peers.wire.layout import payloads_of
 
 
 def least_rounds(settings: Experiment) -> int:
-    """The rounds that an outbox must keep: under the bound no reader is more than 2 * (slack + 1) rounds behind."""
+    """The rounds that an outbox must keep: no reader is more than 2 * (slack + 1) rounds behind."""
     mode = settings.mode_as(PartialExchange)
     if mode.slack is None:
         return settings.bus.unbounded_backlog
-    # With many parts a round is small, and `Outbox` has room for these.
+    # With many parts a round is small, and `Outbox` has room for the extra rounds.
     parts = 1 if mode.parts == "auto" else mode.parts
     return 2 * mode.slack + 3 + parts
 
 
 def keep_rounds(settings: Experiment, round_bytes: int) -> int:
-    """The rounds that an outbox keeps: those for the bound, and those since a checkpoint for replay if they fit."""
+    """The rounds that an outbox keeps: enough for the slack and, if they fit, for a replay from the last checkpoint."""
     mode = settings.mode_as(PartialExchange)
     every = settings.checkpoint_every
     needed = least_rounds(settings)

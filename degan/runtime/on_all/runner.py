@@ -1,16 +1,17 @@
 """The runner of `OnAll`: an algorithm whose workers exchange one vector with all others, a part of it in each step.
 
-    combine: the gradient -> into the window -> publish part t mod p -> wait under the SSP bound -> own and collected,
-        as mean, sum or by a robust rule
+    combine: the gradient -> into the window -> publish part t mod p -> wait under the SSP bound -> reduce this worker's
+        and the received gradients by mean, sum or robust aggregation
     agree: the weights -> publish part t mod p -> wait under the SSP bound -> the part of step t - slack moves to the
-        average of what all published then
+        average of what all workers published in that step
 
 Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
-(with slack null, without a bound). Under a bound all workers wait for all at a sync point, and a checkpoint holds the
-parts that are not due yet. With slack null no worker waits, and a run that is resumed as a whole loses the gradients in
-flight. Parameters are bitwise reproducible under any slack, and all workers end with the same.
+(with slack null, without a bound). With a slack bound, all workers wait for each other at a sync point, and a
+checkpoint holds the parts that are not due yet. With slack null no worker waits, and a run that is resumed as a whole
+loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all workers end with the same
+weights.
 
-A sync point shows the mean of the workers' running statistics. Each worker then continues with its own.
+A sync point evaluates and saves the mean of the workers' running statistics. Each worker then continues with its own.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from peers.exchange.remote import Vector
 from peers.types import Cursor
 from peers.wire.layout import payloads_of
 
-# An upper bound of the weights of an honest worker.
+# An upper bound on the magnitude of an honest worker's weights.
 RUNAWAY = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
 OWN_STATISTICS = "trained.statistics"
@@ -65,7 +66,7 @@ def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> 
 
 
 def _with_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
-    """The vector with its first values replaced; numpy skips the copy where `head` is a view of these."""
+    """Overwrite the vector's first values; numpy skips the copy if `head` is a view of them."""
     vector[: head.size] = head
     return vector
 
@@ -88,10 +89,10 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self._training = Training(settings, learner, log)
         self.driver = Driver(settings, bus.worker, self._training, self)
         self._steps = 0
-        # The weights before this step, where an attack changes their difference.
+        # The weights before this step; kept only for an attack, which corrupts the step's update.
         self._before = np.zeros(0, np.float32)
         self._is_last_step = self._is_flushing = self._has_exchanged = False
-        # The mean statistics of the newest sync point, and this worker's own while the learner holds the mean.
+        # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
         self._shown = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
         self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
@@ -156,7 +157,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return bool(self._exchange.roster.members())
 
     def _turn(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
-        """One step of the algorithm. Raises UsageError: it has exchanged nothing."""
+        """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
         if self.attack:
             self._before = self._learner.parameters((0, self._learner.size)).copy()
         self._has_exchanged = False
@@ -175,7 +176,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def agree(self, model: np.ndarray) -> np.ndarray:
         """As `OnAll.agree`; changes the vector of a `zero_copy` algorithm in place."""
         model = self._begin_exchange("parameters", model)
-        # The running statistics are averaged at sync points alone.
+        # The running statistics are averaged only at sync points.
         return _with_head(model, self._agree(model[: self._learner.size]))
 
     def agree_in_place(self) -> bool:
@@ -195,12 +196,12 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return not self.attack and self._training.step_on_device(combine)
 
     def _begin_exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
-        """The vector that the exchange may change. Raises as `_count_exchange`."""
+        """Count the exchange, and return a vector that it may modify. Raises as `_count_exchange`."""
         self._count_exchange(kind)
         return vector.copy() if self._training.copies else vector
 
     def _count_exchange(self, kind: str) -> None:
-        """Raises ValueError: this is not the step's one exchange."""
+        """Raises ValueError: the step has exchanged already, or the kind is wrong."""
         if kind != self._mode.exchange or self._has_exchanged:
             raise ValueError("a step must call combine or agree once, and the same one in every step")
         self._has_exchanged = True
@@ -215,7 +216,8 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return self._combine_own(gradient)
 
     def _combine_own(self, gradient: Vector) -> Vector:
-        # With `own: delayed` all replicas apply the same. So only values that all workers have may decide.
+        # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
+        # whether to apply it.
         self._training.is_fresh &= self._mode.own == "immediate"
         return self._exchange.exchange(gradient, lambda: self._is_last_step)
 
@@ -239,7 +241,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self._exchange.complete()
         own = self._learner.statistics() if self._own is None else self._own
         mean = self._exchange.average(own)
-        # A statistic that no live worker has ever updated, such as that of a dead worker's class, stays as last shown.
+        # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
         self._shown = np.where(mean == 0, self._shown, mean)
         self._learner.load_statistics(self._shown)
         self._own = own if own.size and step < self._settings.run.steps else None

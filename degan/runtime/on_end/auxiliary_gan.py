@@ -1,6 +1,6 @@
-"""An auxiliary GAN beside a worker's networks: it learns from the same batches, and its generator travels with them.
+"""An auxiliary GAN that trains on the same batches as a worker's networks; its generator is sent with them.
 
-Its state is in the checkpoints of the worker, with its random generators.
+Its state, including its random generators, is saved in the worker's checkpoints.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class AuxiliaryGan:
     Args:
         settings: the experiment.
         pair: the GAN.
-        log: called with each log line.
+        log: called with each log message.
     """
 
     def __init__(self, settings: Experiment, pair: GanPair, log: Callable[[str], None]):
@@ -36,7 +36,7 @@ class AuxiliaryGan:
 
     def train(self, step: int, batches: Sequence[Batch]) -> dict[str, float]:
         """Learn from the batches of a step; returns the losses of the last one."""
-        # The worker's loop scales the rates of the worker's own networks alone.
+        # The worker's loop schedules only the learning rates of the worker's main networks.
         self._pair.scale_rates(share(self._optimiser, step, self._steps))
         losses: dict[str, float] = {}
         remaining = iter(batches)
@@ -48,7 +48,7 @@ class AuxiliaryGan:
         return losses
 
     def generator(self) -> np.ndarray:
-        """The generator as a vector: its EMA."""
+        """The EMA of the generator, as a vector."""
         return self._training.network(AVERAGE)
 
     def state(self) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
@@ -58,7 +58,7 @@ class AuxiliaryGan:
         return vectors | random, {"counters": counters}
 
     def load(self, arrays: dict[str, np.ndarray], values: dict[str, Any]) -> None:
-        """The inverse of `state`, which ignores unrelated arrays."""
+        """Restore the result of `state`, ignoring unrelated arrays."""
         vectors = {name: array for name, array in arrays.items() if name in self._pair.sizes}
         self._pair.load(vectors, values["counters"])
         random = {name.removeprefix(RANDOM): array for name, array in arrays.items() if name.startswith(RANDOM)}

@@ -2,16 +2,16 @@
 
     keep      our bundle, as the others will read it -> our folder
     publish   our folder -> our node, where the bundle stays readable for a day after our end
-    gather    the others' nodes -> our folder, until all are there, or at the deadline enough (`quorum`)
+    gather    the others' nodes -> our folder, until all are there, or enough at the deadline (`quorum`)
 
-In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.runtime.final_model`) leads to it: a site that
+In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.runtime.final_model`) points to it: a site that
 comes after the others have finished finds their bundles, and so does the organiser.
 
-Weights travel by the codec of the settings, running statistics and metadata unencoded. A bundle that is damaged, of
-other networks, or not finite is left out and counted.
+Weights are sent with the configured codec; running statistics and metadata are sent raw. A bundle that is damaged, has
+a different architecture, or is not finite is dropped and counted.
 
-Invariants: a bundle is written once, and read once by each worker that gathers. A restarted worker finds
-them in its folder, and needs no peer.
+Invariants: a bundle is written once, and read once by each worker that gathers. A restarted worker finds the bundles in
+its folder, and needs no peer.
 """
 
 from __future__ import annotations
@@ -59,17 +59,17 @@ MEASURED = 1000
 
 
 class BundleLayout:
-    """The vectors of a bundle: those of an algorithm, with the running statistics (BatchNorm) split off.
+    """The layout of a bundle: an algorithm's vectors, with the running statistics (BatchNorm) split off.
 
     Args:
-        given: the number of values by name, as the algorithm gives them.
-        networks: the number of values of the vectors of all networks. A vector with the name and size of a network has
+        given: the sizes of the vectors that the algorithm's `give` returns, by name.
+        networks: the sizes of all networks' vectors, by name. A vector with the name and size of a network has
             running statistics at its end.
-        model: the same two numbers for `Algorithm.model`, and every vector of its size.
+        model: the numbers of parameters and of running statistics in `Algorithm.model`, and in any vector of its size.
 
     Attributes:
-        parts: for each vector of the algorithm its parts, with their numbers of values.
-        weights, rest: the parts that travel by the codec, and as they are.
+        parts: the names and sizes of the parts of each of the algorithm's vectors.
+        weights, rest: the parts that are sent with the codec, and the parts that are sent raw.
     """
 
     def __init__(self, given: Sizes, networks: Mapping[str, int], model: tuple[int, int]):
@@ -85,7 +85,7 @@ class BundleLayout:
         self.weights = {part: size for part, size in self.sizes.items() if part not in self.rest}
 
     def split(self, vectors: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """The parts of an algorithm's vectors."""
+        """Split an algorithm's vectors into their parts."""
         found: dict[str, np.ndarray] = {}
         for name, parts in self.parts.items():
             found |= split(vectors[name], parts, parts)
@@ -96,7 +96,7 @@ class BundleLayout:
         return np.concatenate([vectors[part] for part in self.parts[name]])
 
     def on_board(self, digest: bytes, mode: AtTheEnd) -> WholeVectors:
-        """The layout of a bundle at a node: the weights by the codec, and statistics as they are."""
+        """The layout of a bundle at a node: the weights use the codec, and the statistics are raw."""
         kinds = {name: (size, build_codec(mode.codec)) for name, size in self.weights.items()}
         kinds |= {name: (size, build_codec("raw")) for name, size in self.rest.items()}
         return WholeVectors(digest, kinds, frozenset({FACTS}))
@@ -106,14 +106,14 @@ class Bundles:
     """The bundles in the folder of one worker.
 
     Args:
-        context: of this worker.
-        layout: of a bundle.
+        context: this worker's context.
+        layout: the layout of a bundle.
         record: see `record_of`.
 
     Attributes:
         is_kept: whether this worker has written its own bundle, so its last step is done.
-        workers: whose bundles are here; empty until all have been gathered.
-        counts: bundles that were late or left out, by the reason.
+        workers: the workers whose bundles are in the folder; empty until all have been gathered.
+        counts: the number of late or dropped bundles, by reason.
         wait_s: how long this worker has waited for bundles.
     """
 
@@ -210,14 +210,14 @@ class Bundles:
         return {peer: incarnation for peer, incarnation in found.items() if peer != bus.worker}
 
     def gather(self, bus: Bus, incarnations: dict[int, str]) -> None:
-        """Read the bundles of the others, or some of them if this worker is asked to end.
+        """Read the bundles of the others, or only some of them if this worker is asked to stop.
 
         Args:
-            incarnations: the last known one of each worker; newer ones are added.
+            incarnations: each worker's last known incarnation; updated in place.
 
         Raises:
             UsageError: too few have arrived in time.
-            StopRequestedError: a site is asked to end, whose own networks must not pass for the study's result.
+            StopRequestedError: a site is asked to stop; its local networks must not be mistaken for the study's result.
         """
         began = time.monotonic()
         me = self._context.worker
@@ -274,7 +274,7 @@ class Bundles:
         self._note({"workers": usable, "late": sorted(missing), "refused": refused})
 
     def _take(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
-        """The bundle of a worker; None while it is not there. Raises BusError, MessageError, BundleError."""
+        """Fetch a worker's bundle; None if it is not published yet. Raises BusError, MessageError, BundleError."""
         found = fetch_state(bus, self._on_board, peer, RoundQuery(incarnation, 0, None, BOARD))
         context = self._context
         if found is None:
@@ -307,14 +307,14 @@ class Bundles:
 
 
 def shares_of(samples: dict[int, float], mode: AtTheEnd) -> dict[int, float]:
-    """Each worker's share of all samples; equal shares where the workers do not send their numbers."""
+    """Each worker's fraction of all samples; equal fractions if the workers do not send their sample counts."""
     if not mode.share_histograms:
         samples = dict.fromkeys(samples, 1.0)
     return {worker: count / sum(samples.values()) for worker, count in samples.items()}
 
 
 def _accuracy(context: Context) -> float:
-    """The test accuracy of this worker's classifier; NaN where it trains none."""
+    """The test accuracy of this worker's classifier; NaN if it trains none."""
     if context.settings.classifier is None or context.evaluator is None:
         return math.nan
     metrics = {metric.name: metric.value for metric in context.learner.measure(context.evaluator.evaluate)}
@@ -333,7 +333,7 @@ def _channels(context: Context) -> int:
 
 
 def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
-    """Note the newest incarnations of the missing workers, and since when the others have no lease."""
+    """Update the newest incarnation of each missing worker that has a lease, or else since when it has had none."""
     for server, group in enumerate(bus.servers):
         peers = [peer for peer in group if peer in missing]
         try:
@@ -351,7 +351,7 @@ def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since:
 def digest_of(context: Context) -> str:
     """The digest of all agreed values, which identifies the files of this run.
 
-    The values of frozen parts are left out, because earlier versions did not include them.
+    The hashes of frozen parameters are left out, because earlier versions did not include them.
     """
     return fingerprint(_agreed(context)).hex()
 
@@ -362,8 +362,8 @@ def _agreed(context: Context) -> dict[str, Any]:
 
 
 def record_of(context: Context) -> dict[str, Any]:
-    """The record of an earlier incarnation of this worker in the same run; empty for none."""
+    """The record of an earlier incarnation of this worker in the same run; empty if there is none."""
     record = {} if context.home is None else read_object(context.home / FOLDER / RECORD)
-    # The digests of stored runs are of the value ranges themselves.
+    # The digests in existing run folders were computed from the value ranges themselves.
     ranges = {name: fact for name, fact in context.facts.items() if name.startswith(outgoing_fields.RANGE)}
     return record if record.get("digest") in (digest_of(context), fingerprint(_agreed(context) | ranges).hex()) else {}

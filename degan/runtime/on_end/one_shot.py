@@ -33,17 +33,17 @@ from peers.bus.interface import Bus
 
 
 class Distillation:
-    """The training of one worker's student, from the teachers in its folder; `OneShot.distillation`.
+    """Trains one worker's student from the teachers in its folder; `OneShot.distillation`.
 
     Args:
-        bus: to the other students; None where no Redis answers.
+        bus: the connection to the other students; None if no Redis answers.
     """
 
     def __init__(self, context: Context, bus: Bus | None):
         self._context, self._bus = context, bus
 
     def run(self) -> None:
-        """Train the student, or continue with it. Raises as `Stages`."""
+        """Train the student, or resume its training. Raises as `Stages`."""
         if not self._stages().run():
             self._context.log(f"stopped; its files stay, and {resume_option()} continues from them")
 
@@ -96,7 +96,7 @@ class OneShotRunner(EndRunner):
 
     @classmethod
     def layout_of(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> BundleLayout:
-        """The teacher, and the generator of the auxiliary GAN. Raises UsageError: the samples are no images."""
+        """Lay out the teacher and the auxiliary GAN's generator. Raises UsageError: the samples are not images."""
         if len(learner.sample_shape) != 3:
             raise UsageError(
                 f"mode.name: one_shot needs image data, but the samples have the shape {tuple(learner.sample_shape)}; "

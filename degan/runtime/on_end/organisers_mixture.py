@@ -1,7 +1,7 @@
-"""The mixture of generators for the organiser of a study, from what the sites have left at the relay: their
-bundles, or in cellular their final networks.
+"""Builds the mixture of generators for a study's organiser, from what the sites have published at the relay.
 
-It has every site that has finished by now, also one that came too late for the mixtures of the other sites.
+It reads their bundles, or in cellular mode their final networks. The mixture includes every site that has finished by
+now, even a site that came too late for the other sites' mixtures.
 """
 
 from __future__ import annotations
@@ -28,13 +28,14 @@ from peers.vectors.buffers import BufferPool
 def rebuild(
     bus: Bus, settings: Experiment, build: Callable[[final_model.NetworkShape], Learner], warn: Callable[[str], None]
 ) -> tuple[Learner, final_model.NetworkShape, list[str]] | None:
-    """The mixture, and the seats whose generators are in it. Raises as `degan.runtime.final_model.rebuild`."""
+    """Build the mixture; also returns its shape and the seats that are in it. Raises as `final_model.rebuild`."""
     is_cellular = settings.mode.traits.evolves
     left = _left_by_seat(bus, settings, provenance.RESULT if is_cellular else BOARD)
     if not left:
         return None
 
-    # The fingerprint covers the class names and the code, so one site with others cannot exclude the rest.
+    # The fingerprint covers the class names and the code, so use the most common one: a site that differs must not
+    # exclude the rest.
     fingerprint, form = statistics.mode((one.fingerprint, one.form) for one in left.values())
     learner = build(form)
 

@@ -1,11 +1,11 @@
-"""The runner of `OnEnd`: the workers train alone, and after the last step each gives a bundle of vectors to all others.
+"""The runner of `OnEnd`: the workers train alone, and after the last step each sends a bundle of vectors to the others.
 
     step      alone
     give      after the last step -> our bundle (`degan.runtime.on_end.bundles`)
     finish    with the bundles that have arrived in time
 
 Invariants: a worker that restarts resumes where it was: before the end from the newest checkpoint, later from
-the bundles in its folder. Then it needs no peer, and publishes its bundle again for those that do.
+the bundles in its folder. Then it needs no peer, and publishes its bundle again for the workers that still need it.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ class EndRunner(AloneRunner):
     """See `degan.runtime.mode.Mode`. A subclass may override `layout_of`, `restore` and `give`.
 
     Args:
-        context: of this worker; also an attribute.
-        bus: the bus to the others; None where no Redis answers, and all bundles are here already.
+        context: this worker's context; also an attribute.
+        bus: the bus to the others; None if no Redis answers and all bundles are here already.
         record: see `degan.runtime.on_end.bundles.record_of`.
-        rehearsal: the vectors that the algorithm gives; None for a rehearsal here. Also an attribute.
+        rehearsal: the sizes of the vectors that `give` returns; None to rehearse here. Also an attribute.
 
     Attributes:
-        bundles: those in the folder of this worker.
+        bundles: the bundles in this worker's folder.
     """
 
     def __init__(self, context: Context, bus: Bus | None, record: dict[str, Any], rehearsal: Rehearsal | None = None):
@@ -79,7 +79,7 @@ class EndRunner(AloneRunner):
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
-        """A worker's bundle, which stays readable."""
+        """The requirements of a worker: room for its bundle, which stays readable at its node."""
         layout = cls.layout_of(settings, learner, rehearsal or rehearse(settings, learner))
         codec = build_codec(settings.mode_as(AtTheEnd).codec)
         size_bytes = sum(sum(payloads_of(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
@@ -122,12 +122,12 @@ class EndRunner(AloneRunner):
 
     def synchronise(self, step: int) -> bool:
         if step == self._settings.run.steps:
-            # Here and not in `finish`, so that the last line of statistics has the bytes.
+            # Here and not in `finish`, so that the last stats record includes the bytes of the exchange.
             self._exchange()
         return True
 
     def _exchange(self) -> None:
-        """Publish our bundle, and gather those of the others where the settings ask for that; once."""
+        """Publish our bundle, and gather the others' bundles if this worker needs them; runs only once."""
         if self._has_exchanged:
             return
         self._has_exchanged = True
@@ -140,7 +140,7 @@ class EndRunner(AloneRunner):
             self.bundles.gather(self.bus, self._incarnations)
 
     def give(self) -> dict[str, np.ndarray]:
-        """The vectors for the others. Raises UsageError: they differ from those of the rehearsal."""
+        """The vectors for the others. Raises UsageError: their names or sizes differ from the rehearsal's."""
         name = self._settings.mode.algorithm
         vectors = self.driver.give()
         if (sizes := returned(name, "give", vectors)) != self.rehearsal.given:

@@ -1,11 +1,11 @@
-"""The exchange of an algorithm whose vectors are averaged with the neighbours', such as gossip.
+"""Neighbour averaging, for gossip and similar algorithms. A state is the message that a worker posts in a round.
 
     clip and noise -> post, await the neighbours, average (`averaging_rounds` times) -> the mean
 
 `gossip: chebyshev` accelerates the K rounds of an exchange: x_(k+1) = w_(k+1) (W x_k - x_(k-1)) + x_(k-1), where W has
 the weights of the graph, rho is its second largest eigenvalue by modulus, w_1 = 1, w_2 = 2 / (2 - rho^2) and
-w_(k+1) = 1 / (1 - rho^2 w_k / 4). Of all ways to combine K rounds this one has the smallest bound on the distance that
-is left.
+w_(k+1) = 1 / (1 - rho^2 w_k / 4). Of all ways to combine K rounds this one has the smallest bound on the remaining
+consensus error.
 
 Sources: Golub and Varga, Numerische Mathematik 3, 1961 (the semi-iteration); `peers.neighbours` for the averages.
 """
@@ -43,13 +43,13 @@ from peers.vectors.graph import Graph
 
 
 def layout_of(channels: Mapping[str, Channel], fingerprint: bytes = bytes(8)) -> StateLayout:
-    """The vectors of a state: of each vector the part that is shared, and its statistics where it has some."""
+    """The layout of a state: each vector's shared values and its running statistics, if any."""
     kinds = {kind: of for channel in channels.values() for kind, of in channel.kinds.items()}
     return StateLayout(fingerprint, kinds, alternatives=tuple(one.alternatives for one in channels.values()))
 
 
 def is_direct(settings: Experiment, found: Rehearsal) -> bool:
-    """Whether each neighbour gets a state of its own. Raises UsageError: a setting conflicts with that."""
+    """Whether each neighbour is sent a different state. Raises UsageError: a setting conflicts with that."""
     mode = settings.mode_as(Gossip)
     if not found.is_direct:
         return kind_of(mode.noise) == "zip"
@@ -77,17 +77,17 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
 
 
 class Averages:
-    """The averages of one worker; see `degan.runtime.on_graph.runner.GraphTransport`.
+    """Averages one worker's vectors with its neighbours'; see `degan.runtime.on_graph.runner.GraphTransport`.
 
     Args:
-        settings: the experiment; its mode has the settings of gossip.
+        settings: the experiment; its mode has the gossip settings.
         learner: only the sizes of its vectors are used.
-        graph: of all workers.
-        gap: its spectral gap; None where the edges change, or where the graph is too large for it.
-        found: the vectors of an exchange.
+        graph: the communication graph of all workers.
+        gap: its spectral gap; None if the edges change, or if the graph is too large to compute it.
+        found: the names and sizes of the exchanged vectors, from the rehearsal.
         worker: this worker's number.
-        attack: of a byzantine worker; None for an honest one.
-        recorder: keeps what the neighbours send; None for no recordings.
+        attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
+        recorder: saves what the neighbours send; None to record nothing.
     """
 
     def __init__(
@@ -108,8 +108,8 @@ class Averages:
             name: Channel(settings, learner, name, size, worker, attack) for name, size in found.given.items()
         }
         self._first = MODEL if MODEL in self._channels else min(self._channels, key=is_carrier)
-        # Adam's moments derive from the gradients, which the noise hides. So with noise a joiner gets none, and no
-        # networks either where the neighbours never see them.
+        # Adam's moments derive from the gradients, which the noise hides. So with noise, a joiner is sent no moments.
+        # It is sent no weights either, unless the algorithm exchanges weights.
         has_noise = kind_of(mode.noise) != "none"
         is_hidden = has_noise and MODEL not in found.given
         self.given = [name for name in learner.sizes if not (is_hidden or has_noise and is_moment(name))]
@@ -166,21 +166,21 @@ class Averages:
         return {name: self._channels[name].parts(vector) for name, vector in vectors.items()}
 
     def _released(self, step: int, index: int, vectors: Vectors) -> dict[str, VectorParts]:
-        """The vectors as they may leave: clipped, changed by an attack, with noise."""
+        """The outgoing vectors after clipping, any injected attack, and noise."""
         return {
             name: parts._replace(values=self._channels[name].release(step, index, parts.values))
             for name, parts in self._parts(vectors).items()
         }
 
     def _whole_vectors(self, vectors: dict[str, VectorParts]) -> dict[str, np.ndarray]:
-        """A state for one neighbour alone."""
+        """Build the state for a single neighbour from the full vectors."""
         found: dict[str, np.ndarray] = {}
         for name, parts in vectors.items():
             found |= self._channels[name].whole(parts)
         return found
 
     def _averaged(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
-        """The rounds of one exchange."""
+        """Run the averaging rounds of one exchange."""
         previous = own
         weight = 1.0
         for turn in range(self._mode.averaging_rounds):
@@ -207,7 +207,7 @@ class Averages:
         """Post our state, separately for each neighbour if the noise requires that.
 
         Returns:
-            The vectors that this worker keeps, and by name the one that represents it in the average.
+            This worker's local vectors, and its contribution to the average; both by name.
         """
         if isinstance(self._mode.noise, Zip):
             return self._post_apart(step, index, own, self._mode.noise)
@@ -220,7 +220,7 @@ class Averages:
     def _post_apart(
         self, step: int, index: int, own: dict[str, VectorParts], noise: Zip
     ) -> tuple[dict[str, VectorParts], dict[str, np.ndarray]]:
-        """As `_post`, with the noises of `zip`."""
+        """Like `_post`, but adds per-neighbour noise that cancels in the weighted sum (`mode.noise.kind: zip`)."""
         graph, me = self._graph, self._me
         receivers = [*graph.readers(me, self.round), *([me] if noise.own_noise else [])]
         weights = {receiver: graph.weights(receiver, self.round)[me] for receiver in receivers}
@@ -238,7 +238,7 @@ class Averages:
         return own, {name: parts.values for name, parts in own.items()}
 
     def _take(self, step: int, own: dict[str, VectorParts], public: dict[str, np.ndarray]) -> Received:
-        """The neighbours' states of this round, with ours."""
+        """Wait for the neighbours' states of this round, and return them with this worker's."""
         absent: Collection[int] = self._churn.absent(step) if self._mode.dropout.rate else ()
         if self._me in absent:
             absent = range(self._workers)
@@ -270,7 +270,7 @@ class Averages:
         return Received(taken.weights, self._ages(taken), vectors, mean)
 
     def _record(self, recorder: Recorder, taken: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
-        """Keep the models of the neighbours."""
+        """Record the neighbours' models."""
         statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in taken.states.items()}
         recorder.write(
             self.round,
@@ -284,7 +284,7 @@ class Averages:
         return {worker: -(-rounds.get(worker, 0) // self._mode.averaging_rounds) for worker in taken.weights}
 
     def _chebyshev(self, turn: int, weight: float) -> float:
-        """The weight of the round after `turn` rounds, from the one before."""
+        """The Chebyshev weight after `turn` rounds, computed from the previous weight."""
         if self._mode.gossip != "chebyshev" or not turn:
             return 1.0
         assert self._gap is not None, "the settings refuse chebyshev on a graph that changes"
@@ -294,7 +294,7 @@ class Averages:
     # --- the state ----------------------------------------------------------------------------
 
     def state_for_joiner(self) -> tuple[dict[str, np.ndarray], Counters]:
-        """Our networks; with noise as the neighbours know them."""
+        """The networks for a joiner; with noise, the noisy version that the neighbours already have."""
         return state_to_send(self._settings, self._learner, self.given, self.state()) or ({}, {})
 
     def state(self) -> dict[str, np.ndarray]:
@@ -305,7 +305,7 @@ class Averages:
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:
         if kind_of(self._mode.share) != "full":
-            # The distance lacks the values that did not travel.
+            # With partial sharing, the distance would omit the values that were not sent.
             del found["distance"]
         elif self._gap is not None and self._graph.is_symmetric:
             found["gap"] = self._gap
@@ -315,4 +315,4 @@ class Averages:
         return found
 
     def close(self) -> None:
-        """No resources of its own."""
+        """There is nothing to release."""

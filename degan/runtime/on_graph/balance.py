@@ -4,14 +4,14 @@
 the worker's own vector. On any other graph each worker gives an equal share to each reader and keeps one
 (column-stochastic weights, as in Pu, Shi, Xu and Nedic, "Push-Pull Gradient Methods", 2021).
 
-An algorithm that adds flows up relies on their sum being zero. That breaks when a worker takes its part away by dying,
-or when a state reaches one side of an edge only. No worker knows the error, but each knows its own part. So the worker
-that sees such a fault names a step, far enough ahead for the number to reach everybody with the states. In that step
-`Received.repair_steps` tells all workers at once to give up their parts. Repairs begin only at multiples of one period,
-and each lasts for that period, so they never overlap.
+An algorithm that adds flows up relies on their sum being zero. That breaks when a worker dies with its part of the sum,
+or when a state reaches only one side of an edge. No worker knows the error, but each knows its own part. So the worker
+that sees such a fault schedules a repair step, far enough ahead for the step number to reach every worker along with
+the states. In that step, `Received.repair_steps` tells all workers at once to discard their parts. Repairs begin only
+at multiples of one period, and each lasts for that period, so they never overlap.
 
 Invariant: at most three periods after the last fault, all workers that are connected have made the same repair. A
-worker that hears of a repair too late names another one. With settings that never keep the sum (a slack, a `share` that
+worker that hears of a repair too late schedules another. With settings that never keep the sum (a slack, a `share` that
 drops values), one repair follows the other, which bounds the error.
 """
 
@@ -30,7 +30,7 @@ from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
 from peers.vectors.graph import Graph
 
-# The extras of a state with the steps of the repairs. Two may be pending, in an even period and in an odd one.
+# The extra fields of a state that hold the repair steps. Two may be pending: one in an even period, one in an odd.
 REPAIRS = "repair0", "repair1"
 # In a checkpoint: the steps of the repairs, whether a fault awaits its repair, and the missing neighbours.
 SAVED = "balance"
@@ -38,13 +38,13 @@ LEAST_PERIOD = 20
 
 
 class Balance:
-    """One worker's flows. It stands between the averages and their `Boards`, where it sees which states count.
+    """One worker's flows. Wraps the `Boards` that `Averages` uses, to see which states are accepted.
 
     Nothing is sent or checkpointed until the algorithm asks for a flow.
 
     Args:
         mode, graph, worker: the settings, the graph of all workers, and this worker's number.
-        exchanges: in one step.
+        exchanges: the number of exchanges per step.
     """
 
     def __init__(self, mode: Gossip, graph: Graph, worker: int, exchanges: int):
@@ -54,7 +54,7 @@ class Balance:
         self._is_used = self._has_fault = False
         self._repairs = [0, 0]
         self._missing: set[int] = set()
-        # Of the newest round: its number, and the workers that `dropout` has taken out of it.
+        # The number of the newest round, and the workers that `dropout` has taken out of it.
         self._round = 0
         self._absent: Collection[int] = ()
 
@@ -112,7 +112,7 @@ class Balance:
 
     @functools.cached_property
     def _lead_steps(self) -> int:
-        """The steps in which a number reaches all workers; a death may double the diameter."""
+        """The steps that a repair's step number needs to reach all workers; a failure may double the diameter."""
         return 2 * self._graph.diameter + 2
 
     @property
@@ -126,7 +126,7 @@ class Balance:
                 self._has_fault |= heard < step
 
     def _repair_steps(self, step: int) -> int:
-        """Name a repair for a new fault; returns the length of the repair that begins in this step, or 0."""
+        """Schedule a repair for a new fault; returns the length of the repair that begins in this step, or 0."""
         self._is_used = True
         if self._has_fault or not self._keeps_sum:
             periods = -(-(step + self._lead_steps) // self._period)
@@ -155,7 +155,7 @@ class Balance:
         return self._is_symmetric or (self._has_shares and mode.codec == "raw")
 
     def with_flows(self, step: int, received: Received, given: Mapping[str, VectorParts]) -> Received:
-        """The result of an exchange with its flows; `given` has our vectors as they have left, with their noise."""
+        """Add the flows to the result of an exchange; `given` has our vectors as they were sent, including noise."""
         flow = functools.partial(self._flow, step, self._round, self._absent, self._missing, given)
         return received.with_flows(flow, functools.partial(self._repair_steps, step))
 

@@ -1,7 +1,7 @@
-"""One vector of an algorithm on a graph: the part of it that travels, and its mean over the neighbours.
+"""One vector of an algorithm on a graph: the part of it that is sent, and its mean over the neighbours.
 
-A vector of the size of `model` has the running statistics (BatchNorm) at its end. They travel whole and exact, without
-noise, whatever the settings ask for the rest.
+A vector of the size of `model` has the running statistics (BatchNorm) at its end. They are always sent in full, raw and
+without noise, whatever the settings specify for the other values.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ class Channel:
     Args:
         settings: the experiment.
         learner: the size of its model determines which vector has running statistics.
-        name, size: of the vector.
+        name, size: the vector's name and size.
         worker: this worker's number.
         attack: see `Release`.
 
     Attributes:
         kinds: size and codec of the vectors of a state, by kind.
-        alternatives: kinds of which a state has one.
-        release: the clip and the noise.
+        alternatives: the kinds of which a state contains exactly one.
+        release: applies clipping and noise.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Channel:
     ):
         statistics = learner.statistics().size
         self._border = learner.size if size == learner.size + statistics and not is_carrier(name) else size
-        # The kinds of the model have plain names.
+        # The model's kinds have no prefix.
         self._prefix = "" if name == MODEL else f"{name}/"
         mode = settings.mode_as(Gossip)
         codec = codec_for(mode.codec, {name: size})
@@ -106,7 +106,7 @@ class Channel:
         self.release = Release(settings, name, worker, attack)
 
     def parts(self, vector: np.ndarray) -> VectorParts:
-        """Views of the vector."""
+        """Split the vector into views of its values and its running statistics."""
         return VectorParts(vector[: self._border], vector[self._border :])
 
     # --- checkpoints --------------------------------------------------------------------------
@@ -115,8 +115,8 @@ class Channel:
         """Continue after a round.
 
         Args:
-            values: the vector after it, without the statistics; zeros where nobody knows it yet.
-            saved: the result of `state` then, among others; empty for a beginning or another worker's state.
+            values: the vector after that round, without the statistics; zeros if it is not known yet.
+            saved: arrays that include the result of `state` at that round; empty for a fresh start or a join.
         """
         beginning = SHARED + self._prefix
         names = [name for name in saved if name.startswith(beginning) and "/" not in name.removeprefix(beginning)]
@@ -140,18 +140,18 @@ class Channel:
     # --- one round ----------------------------------------------------------------------------
 
     def offer(self, round: int, parts: VectorParts) -> sharing.SharingOffer:
-        """The part of a state that is this vector's, with its statistics."""
+        """Build this vector's part of a state, including its statistics."""
         offer = self._sharing.offer(round, parts.values)
         vectors = {self._prefix + kind: vector for kind, vector in offer.vectors.items()}
         extras = {self._prefix + name: value for name, value in offer.extras.items()}
         return sharing.SharingOffer(vectors | self.exact(parts), extras, offer.public)
 
     def whole(self, parts: VectorParts) -> Vectors:
-        """The vector as it is, for a state of one neighbour alone."""
+        """The full vector by kind, for a state that is sent to a single neighbour."""
         return {self._prefix + MODEL: parts.values} | self.exact(parts)
 
     def exact(self, parts: VectorParts) -> Vectors:
-        """The statistics by kind; empty where there are none."""
+        """The statistics by kind; empty if there are none."""
         return {self._statistics: parts.statistics} if parts.statistics.size else {}
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
@@ -167,7 +167,7 @@ class Channel:
         return self._sharing.read(peer, state._replace(vectors=mine, extras=extras))
 
     def statistics_of(self, state: NeighbourState) -> np.ndarray:
-        """The statistics in a neighbour's state; empty where the vector has none."""
+        """The statistics in a neighbour's state; empty if the vector has none."""
         return state.vectors.get(self._statistics, np.zeros(0, np.float32))
 
     def mean(self, states: Boards, taken: AcceptedStates, own: VectorParts, public: np.ndarray, me: int) -> VectorParts:

@@ -2,11 +2,11 @@
 
     write the vectors that have changed -> post all versions -> await the neighbours -> read the versions that are new
 
-A state has only the version of each vector, and the `details` of all. The vectors are parcels
-(`peers.neighbours.parcels`): written once for all neighbours, and read once by each.
+A state (the message of a round) holds only each vector's version, and the `details` of all vectors. The vectors are
+parcels (`peers.neighbours.parcels`): written once for all neighbours, and read once by each.
 
-Invariants: all vectors of a neighbour are those of one exchange. With a `slack` they are awaited; without a
-bound a slow link blocks nobody, and late vectors serve a later exchange.
+Invariants: all of a neighbour's vectors come from the same exchange. With a `slack` bound they are awaited; without
+one, a slow link blocks nobody, and late vectors are used in a later exchange.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class NeighbourOffer(NamedTuple):
     """The vectors of a neighbour.
 
     Attributes:
-        round: in which they were offered.
-        versions: by name, the round in which each had changed.
-        vectors: by name, with their `details`; incomplete while some are in transit.
+        round: the round in which they were offered.
+        versions: the round in which each vector last changed, by name.
+        vectors: the vectors by name, with their `details`; incomplete while some are in transit.
     """
 
     incarnation: str
@@ -87,8 +87,8 @@ def check(settings: Experiment) -> None:
 def parcels_of(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str, int]]:
     """The sizes of the parts of each vector, by name.
 
-    A vector as `generator.0` that is as long as a network has the network's parts: a codec treats the running
-    statistics and the optimiser state separately from the weights.
+    A vector that has a network's name and size, such as `generator.0`, is split into that network's parts: a codec
+    treats the running statistics and the optimiser state separately from the weights.
     """
     found = {}
     for name, size in given.items():
@@ -108,12 +108,12 @@ def codecs_of(settings: Experiment, parcels: Mapping[str, Mapping[str, int]]) ->
 
 
 def kept_versions(graph: Graph, slack: int | None) -> int:
-    """The versions of a vector that stay: as many as the states that a reader may still look for, and the slack."""
+    """How many versions of a vector are kept: one per state that a reader may still request, plus the slack."""
     return kept_rounds(graph, slack) + (slack or 0)
 
 
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
-    """The requirements of a worker: its vectors in the versions that stay readable, and the state for one joiner."""
+    """The requirements of a worker: the kept versions of its vectors, and the state for one joiner."""
     mode = graph_mode(settings)
     parcels = parcels_of(learner, found.given)
     codecs = codecs_of(settings, parcels)
@@ -128,16 +128,16 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
 
 
 class Offers:
-    """The offers of one worker; see `degan.runtime.on_graph.runner.GraphTransport`.
+    """Exchanges one worker's offers with its neighbours; see `degan.runtime.on_graph.runner.GraphTransport`.
 
     Args:
         settings: the experiment; its mode has `slack` and `codec`.
         learner: only the sizes of its vectors are used.
-        graph: of all workers.
-        found: the vectors of an exchange.
-        bus: to the neighbours.
-        attack: of a byzantine worker; None for an honest one.
-        check: called with a neighbour's `details`; a ValueError refuses them.
+        graph: the communication graph of all workers.
+        found: the names and sizes of the exchanged vectors, from the rehearsal.
+        bus: the connection to the neighbours.
+        attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
+        check: called with a neighbour's `details`; raises ValueError to reject them.
         is_alone: whether this worker stays connected to its neighbours, but exchanges no vectors.
     """
 
@@ -164,10 +164,10 @@ class Offers:
         self.given = list(learner.sizes)
         self.round = 0
         self._has_begun = False
-        # Our own vectors as they were offered, and the round in which each had changed.
+        # Our own vectors as they were offered, and the round in which each last changed.
         self._written: dict[str, np.ndarray] = {}
         self._versions = dict.fromkeys(self._sizes, 0)
-        # By neighbour the newest vectors that are complete, and those in transit.
+        # Each neighbour's newest complete set of vectors, and the set that is still in transit.
         self._known: dict[int, NeighbourOffer] = {}
         self._awaited: dict[int, NeighbourOffer] = {}
 
@@ -208,7 +208,7 @@ class Offers:
         return self._received(states, vectors)
 
     def _post(self, vectors: Vectors) -> None:
-        """Post the versions of our vectors, after those that have changed."""
+        """Write the vectors that have changed, and then post the versions of all vectors."""
         for name, sizes in () if self._is_alone else self._sizes.items():
             if name in self._written and np.array_equal(vectors[name], self._written[name]):
                 continue
@@ -220,7 +220,7 @@ class Offers:
         self._states.post(self.round, {OFFER: np.concatenate([versions, details])})
 
     def _order(self, states: Mapping[int, NeighbourState]) -> None:
-        """Begin to read the vectors that are new here. A neighbour's sets are read one at a time."""
+        """Request the vectors that this worker lacks; only one set per neighbour is read at a time."""
         orders = []
         for peer, state in states.items():
             if peer in self._awaited:
@@ -265,7 +265,7 @@ class Offers:
                 continue
             if parts:
                 self._states.states.count("not_finite")
-            # The next state of this neighbour counts.
+            # Drop this set, and wait for the neighbour's next state.
             del self._awaited[order.peer]
         for peer, awaited in tuple(self._awaited.items()):
             if len(awaited.vectors) == len(self._sizes) + 1:
@@ -273,9 +273,9 @@ class Offers:
         return read_bytes
 
     def _received(self, present: Collection[int], own: Vectors) -> Received:
-        """The newest vectors of the neighbours that are here, with ours."""
+        """The newest vectors of the live neighbours, together with this worker's."""
         known = {peer: self._known[peer] for peer in present if peer in self._known}
-        # Our own vectors as copies: an algorithm may change the arrays that it has given.
+        # Use the copies of our vectors: the algorithm may modify the arrays that it passed in.
         sets = {self._me: {**own, **self._written}} | {peer: offered.vectors for peer, offered in known.items()}
         weights = self._graph.weights(self._me, self.round, known)
         ages = {worker: self.round - known[worker].round if worker in known else 0 for worker in weights}
@@ -296,7 +296,7 @@ class Offers:
         return self._learner.state(self.given)
 
     def state(self) -> dict[str, np.ndarray]:
-        """Nothing: after a start all vectors are new."""
+        """Nothing is checkpointed: after a restart, all vectors are sent again."""
         return {}
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:

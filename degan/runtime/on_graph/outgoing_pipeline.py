@@ -1,7 +1,8 @@
-"""What happens to a vector before it leaves a worker on a graph: clipping, a byzantine worker's attack, and noise.
+"""Processes a vector before a worker on a graph sends it: clipping, a byzantine worker's attack, and noise.
 
-The vector `model` is clipped by its change since the last exchange, whose mean all neighbours know; any other vector is
-clipped as a whole. So whatever an algorithm computes from its data, one exchange reveals no more than the clip allows.
+For the vector `model`, the change since the last exchange is clipped, as all neighbours know that exchange's mean; any
+other vector is clipped as a whole. So whatever an algorithm computes from its data, one exchange reveals no more than
+the clipping bound allows. A release is one such processed vector.
 """
 
 from __future__ import annotations
@@ -22,33 +23,33 @@ from peers.neighbours.sharing import MODEL
 from peers.vectors import noise
 from peers.vectors.reduce import norm
 
-# The names in a checkpoint of the model that the neighbours know, and with `zip` of the one that a neighbour has seen.
+# Checkpoint keys: the model that all neighbours know and, with `zip`, the model that one neighbour has seen.
 KNOWN, SEEN = "known", "seen"
 
 
 def clip_of(mode: Gossip) -> float:
-    """The bound of an update's norm; 0 for none."""
+    """The bound on an update's norm; 0 if updates are not clipped."""
     return 0.0 if isinstance(mode.noise, NoNoise) else mode.noise.clip
 
 
 def state_to_send(
     settings: Experiment, learner: Learner, wanted: Iterable[str], saved: Mapping[str, np.ndarray]
 ) -> tuple[Vectors, Counters] | None:
-    """The learner's vectors and counters as they may leave outside of an exchange: for a joiner, or as the final model.
+    """The vectors and counters that may be sent outside of an exchange: to a joiner, or as the final model.
 
     With noise these are the weights of the newest exchange, because the algorithm may have trained since then. The EMA
     starts again from them, and the counters from 0, because they count only the steps whose gradient was finite.
 
     Args:
-        wanted: names of vectors; with noise none of the optimiser.
+        wanted: the names of the vectors; with noise, they must not include optimiser state.
         saved: the arrays of the mode's state, as in a checkpoint.
 
     Returns:
-        None where there is noise and the neighbours have not seen the model.
+        None if there is noise and the neighbours have not seen the model.
     """
     vectors, counters = learner.state(wanted)
     if settings.privacy.has_secure_sum:
-        # An optimiser's counter has its network's name, and is of this site's training alone.
+        # An optimiser's counter has its network's name, and depends only on this site's training.
         return vectors, {name: 0 if name in learner.sizes else count for name, count in counters.items()}
     if settings.has_epsilon or not has_noise(settings):
         return vectors, counters
@@ -69,20 +70,20 @@ def state_to_send(
 
 
 class Release:
-    """The releases of one vector.
+    """Clips and noises one vector each time it is sent.
 
     Args:
         settings: the experiment; its mode has a `noise`.
-        name: of the vector.
+        name: the vector's name.
         worker: this worker's number.
-        attack: of a byzantine worker; None for an honest one.
+        attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
 
     Attributes:
-        known: float32 (size,), what all neighbours know of the vector; None if the vector is not clipped by its change.
-        seen: with `zip`, the newest vector for a neighbour. There `known` must not leave: it has the worker's own
-            share, which cancels the noise of the others. None before the first release.
-        last_noise: the noise that the next release subtracts; None for none.
-        clipped: how many releases were longer than the clip.
+        known: float32 (size,), what all neighbours know of the vector; None if the vector is clipped as a whole.
+        seen: with `zip`, the newest vector sent to a neighbour; None before the first release. With `zip`, `known` must
+            not be sent: it contains the worker's own share of the noise, which cancels the other shares.
+        last_noise: the noise that the next release subtracts, if any.
+        clipped: how many releases exceeded the clipping bound.
     """
 
     def __init__(self, settings: Experiment, name: str, worker: int, attack: Callable[[np.ndarray], np.ndarray] | None):
@@ -100,11 +101,11 @@ class Release:
         return self._name == MODEL and bool(self._clip or self._attack)
 
     def __call__(self, step: int, exchange: int, values: np.ndarray) -> np.ndarray:
-        """The vector as all neighbours may see it, and as this worker keeps it.
+        """Clip and noise the vector; the result is sent to all neighbours, and this worker keeps it too.
 
         Args:
-            step: of the algorithm.
-            exchange: its number in the step, from 0.
+            step: the algorithm's step.
+            exchange: the index of the exchange within the step, from 0.
         """
         values = self._changed(values)
         if isinstance(self._wanted, NoNoise | Zip):
@@ -118,7 +119,7 @@ class Release:
         return noisy
 
     def _changed(self, values: np.ndarray) -> np.ndarray:
-        """The vector with its change clipped, and changed by an attack."""
+        """Clip the vector's change, and apply any attack to it."""
         if not self._clip and not self._attack:
             return values
         change = values.copy() if self.known is None else values - self.known
@@ -141,10 +142,10 @@ class Release:
     def cancelling(
         self, step: int, exchange: int, weights: Mapping[int, float], values: np.ndarray
     ) -> dict[int, np.ndarray]:
-        """For `zip`: the vector for each receiver, with a noise of its own; the noises cancel in the network's mean.
+        """For `zip`: the vector for each receiver, each with different noise; the noise cancels in the global mean.
 
         Args:
-            weights: by receiver, the weight with which it takes our vector.
+            weights: the weight that each receiver gives our vector.
         """
         assert isinstance(self._wanted, Zip), "other noises are the same for all receivers"
         noises = noise.cancelling(values.size, self._wanted.std, weights, self.draw(step, exchange))

@@ -2,7 +2,7 @@
 
     step of the algorithm, with its exchanges -> EMA -> states for joiners
 
-No worker is special, and a worker follows its neighbours alone. The graph is a pure function of the settings and the
+No worker is special, and a worker follows only its neighbours. The graph is a pure function of the settings and the
 round (`peers.vectors.graph`). Each kind of exchange has a file: `degan.runtime.on_graph.averages`,
 `degan.runtime.on_graph.offers`.
 
@@ -51,8 +51,8 @@ class GraphTransport(Protocol):
     """One kind of exchange.
 
     Attributes:
-        rounds: of states, in one exchange.
-        round: the newest one.
+        rounds: the number of rounds in one exchange; in each round, a worker posts one message (a state).
+        round: the number of the newest round.
         given: the names of the learner's vectors that a joiner gets.
         keeps_own: whether a restarted worker resumes from its own checkpoint, however far ahead the others are.
     """
@@ -63,7 +63,7 @@ class GraphTransport(Protocol):
     keeps_own: bool
 
     def options(self) -> dict[str, Any]:
-        """Those of `peers.neighbours.options.Options` that this kind chooses."""
+        """The fields of `peers.neighbours.options.Options` that this kind of exchange sets."""
 
     def layout(self, fingerprint: bytes) -> StateLayout:
         """The layout of a state."""
@@ -72,14 +72,14 @@ class GraphTransport(Protocol):
         """Continue after a round.
 
         Args:
-            saved: the result of `state` then, among others; empty for a beginning or another worker's state.
+            saved: arrays that include the result of `state` at that round; empty for a fresh start or a join.
         """
 
     def exchange(self, step: int, index: int, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
-        """One exchange.
+        """Run one exchange.
 
         Args:
-            step: of the algorithm.
+            step: the algorithm's step.
             index: the number of the exchange in the step, from 0.
             each, vectors: see `OnGraph.exchange`; one of them is given.
         """
@@ -91,7 +91,7 @@ class GraphTransport(Protocol):
         """The vectors for a checkpoint."""
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:
-        """The values of `Neighbours.stats` with those of this kind."""
+        """Adapt the values of `Neighbours.stats` to this kind of exchange."""
 
     def close(self) -> None:
         """Release all resources."""
@@ -106,13 +106,13 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     """See `degan.runtime.mode.Mode`. A subclass may override `new_way`, `describe`, `restore` and `after_step`.
 
     Args:
-        graph: of all workers; also an attribute.
-        rehearsal: the vectors that the algorithm sends; None for a rehearsal here. Also an attribute.
-        recorder: keeps what the neighbours send; None for no recordings.
+        graph: the communication graph of all workers; also an attribute.
+        rehearsal: the vectors that the algorithm sends; None to rehearse here. Also an attribute.
+        recorder: saves what the neighbours send; None to record nothing.
 
     Attributes:
-        graph_setting: the name of the setting that makes the graph.
-        way: the kind of exchange.
+        graph_setting: the name of the setting that defines the graph.
+        way: the `GraphTransport` for the algorithm's kind of exchange.
     """
 
     graph_setting = "mode.graph"
@@ -132,7 +132,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         agreed = agreement(settings, learner, context.facts) | {f"{self.graph_setting} (edges)": graph.digest}
         if settings.mode.is_own:
             agreed["mode (vectors)"] = str(self.rehearsal)
-        # Workers that offer their networks keep their own.
+        # Workers that offer their networks, instead of averaging them, end with different models.
         self.ends_alike = not self.rehearsal.is_offered
 
         self.way = self.new_way(recorder)
@@ -183,7 +183,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
 
     def new_way(self, recorder: Recorder | None) -> GraphTransport:
-        """The kind of exchange that the algorithm asks for."""
+        """Create the transport for the kind of exchange that the algorithm uses."""
         settings, learner, graph, found = self._settings, self._learner, self.graph, self.rehearsal
         if found.is_offered:
             offers.check(settings)
@@ -228,7 +228,8 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         if last != step and not is_own:
             # The weights are a neighbour's, so the rest of the checkpoint does not fit them.
             arrays, values = {}, {}
-        # A model that the algorithm loads at its start is private, so the way begins with the one before.
+        # A model that the algorithm loads at its start is private, so begin the transport first, with the earlier
+        # model.
         way.begin(self._states, round, arrays)
         self.restore(last, arrays, values)
         self._log(
@@ -240,7 +241,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         """Begin the algorithm after a step.
 
         Args:
-            arrays, values: the result of `state` then; empty for a beginning or another worker's state.
+            arrays, values: the result of `state` at that step; empty for a fresh start or a join.
         """
         self.driver.start(arrays)
 
@@ -264,13 +265,13 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return losses
 
     def serve(self, step: int) -> bool:
-        """Between steps, while this worker waits alone: let joiners in; returns whether a peer is here."""
+        """Between steps, while this worker waits alone: let joiners in; returns whether any peer is live."""
         self._states.roster.check()
         self._states.serve(self.way.state_for_joiner)
         return bool(self._states.roster.members())
 
     def after_step(self, step: int) -> None:
-        """After a step of the algorithm, before others get the state of the networks."""
+        """Update the EMA; called after each step of the algorithm, before the networks are sent to joiners."""
         self._learner.average((0, self._learner.size), max(self._training.taken.values(), default=1))
 
     def degrees(self) -> tuple[int, int]:
@@ -279,7 +280,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return len(self.graph.neighbours(self._me, round)), len(self.graph.readers(self._me, round))
 
     def offer(self, vectors: Vectors) -> Received:
-        """As `OnGraph.offer`; the rehearsal has chosen `Offers` as the way."""
+        """As `OnGraph.offer`; the rehearsal has chosen `Offers` as the transport."""
         return self.exchange(None, vectors)
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
@@ -298,7 +299,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return received
 
     def _checked(self, vectors: Vectors) -> Vectors:
-        """The vectors of an algorithm. Raises ValueError: they are not those of the first exchange."""
+        """Check the algorithm's vectors, and copy them if needed. Raises ValueError: unexpected names or sizes."""
         if (sizes := sizes_of(vectors)) != self.rehearsal.given:
             raise ValueError(f"the first exchange had {self.rehearsal.given} values, and this one has {sizes}")
         return copied(vectors) if self._training.copies else vectors

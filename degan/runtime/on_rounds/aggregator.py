@@ -1,4 +1,4 @@
-"""The answers of one round on their way to `merge`. No I/O: a real leader and the arena use the same objects.
+"""Collects one round's answers for `merge`. No I/O: a real leader and the arena (the simulator) share this code.
 
     add(answer) ... -> close() -> result()
 
@@ -34,11 +34,11 @@ from peers.vectors.update_filter import UpdateFilter
 
 
 class Aggregator(abc.ABC):
-    """The answers of one round.
+    """Collects the answers of one round.
 
     Attributes:
         counted: after `close`, the workers whose answers can be used, in order.
-        left_out: after `close`, those whose answers the update filter has refused.
+        left_out: after `close`, the workers whose answers the update filter has refused.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Aggregator(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> bool:
-        """Stop accepting answers; returns whether there is a result. Without one the round is void."""
+        """Stop accepting answers; returns whether there is a result. Without a result, the round is void."""
 
     @abc.abstractmethod
     def result(self) -> Answers:
@@ -68,8 +68,8 @@ class Aggregation(NamedTuple):
     Attributes:
         found: the vectors that the algorithm sends.
         screen: the update filter, which remembers earlier rounds.
-        choices: has the weights.
-        buffers: has the memory for sums.
+        choices: provides the weights of the answers.
+        buffers: provides the memory for sums.
     """
 
     settings: Experiment
@@ -80,13 +80,13 @@ class Aggregation(NamedTuple):
     log: Callable[[str], None] = lambda line: None
 
     def begin(self, shared: np.ndarray, asked: int) -> Aggregator:
-        """The aggregator of a round that asks `asked` workers; `shared` has the concatenated shared vectors."""
+        """Create the aggregator for a cohort of `asked` workers; `shared` is the concatenated shared vectors."""
         is_plain = in_rounds(self.settings.mode).reduce == "mean"
         return (PlainAggregator if is_plain else RobustAggregator)(self, shared, asked)
 
 
 class PlainAggregator(Aggregator):
-    """Keeps each answer. One that is not finite, or has a far larger norm than usual, is left out and logged."""
+    """Keeps each answer. An answer that is not finite, or whose norm is far above the usual, is dropped and logged."""
 
     def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
         super().__init__()
@@ -110,7 +110,7 @@ class PlainAggregator(Aggregator):
         self._answers[answer.sender] = dataclasses.replace(answer, values=values, norm=norm)
 
     def _measure(self, answer: np.ndarray) -> float:
-        """The size of an answer: how far it moves the shared vectors, where it has the same ones."""
+        """The norm of an answer, or its distance from the shared vectors if it has the same names and sizes."""
         sizes = self._found.answer
         if sizes == self._found.given:
             return robust.distance(answer, self._shared)
@@ -172,7 +172,7 @@ class RobustAggregator(PlainAggregator):
         return np.asarray(centre + self._rule(changes))
 
     def _total(self, vectors: list[np.ndarray]) -> np.ndarray:
-        # A robust rule needs at least three.
+        # A robust rule needs at least three vectors.
         if len(vectors) < 3:
             return super()._total(vectors)
         return self._rule(vectors) * np.float32(len(vectors))

@@ -17,12 +17,12 @@ from peers.types import PeerMessage
 # An announcement and its sender.
 Announced = tuple[int, PeerMessage]
 
-# Rounds of a dead leader that a follower may have seen and the leader's successor has not.
+# The number of a dead leader's rounds that a follower may have seen and the leader's successor has not.
 AHEAD = 3
 
 
 class Announcements:
-    """The announcements of one worker, from the main thread."""
+    """Awaits and makes announcements for one worker; main thread only."""
 
     def __init__(self, link: Link, state: LeaderState, shared: SharedVectors):
         self._link, self._state, self._shared = link, state, shared
@@ -72,11 +72,11 @@ class Announcements:
         what: str,
         is_off: Callable[[], bool] | None = None,
     ) -> Announced | None:
-        """Wait for an announcement; None if this worker leads. One counts even if its sender has left since.
+        """Wait for an announcement; None if this worker leads. An announcement stays valid after its sender leaves.
 
         Args:
-            wanted: called with the newest announcement in force; returns the awaited one, if it has arrived.
-            is_off: ends the wait without an announcement.
+            wanted: called with the newest announcement in force; returns the awaited announcement, if it has arrived.
+            is_off: returns True to end the wait without an announcement.
         """
         found: list[Announced] = []
         unanswered: list[PeerMessage] = []
@@ -132,7 +132,7 @@ class Announcements:
         self._link.rendezvous.lease.follow_term(self._state.term)
 
     def own(self, step: int) -> dict[str, Any]:
-        """The fields of every announcement of a leader; this worker leads from here on."""
+        """Claim the lead, and return the fields that every announcement carries."""
         self._link.check_unfinished()
         state = self._state
         is_new = state.claim()
@@ -146,10 +146,10 @@ class Announcements:
         return fields | self._shared.receipts.fields() | state.tell_left_out()
 
     def publish_end(self, step: int, leads_from: int) -> None:
-        """As the leader: post and announce the shared vectors after a round; `leads_from` is as `step` of `own`."""
+        """As the leader: post and announce the shared vectors after a round; `leads_from` is passed to `own`."""
         self._rounds.session.publish("round_end", step, self.own(leads_from) | self._shared.end(step))
 
 
 def _since(step: int, newest: Announced | None) -> Announced | None:
-    """An announcement, if it is of this round or a later one."""
+    """Return the announcement if it is for this round or a later one, else None."""
     return newest if newest and newest[1].round >= step else None

@@ -1,12 +1,12 @@
-"""The vectors on the wire in rounds: the answers, the states of a leader on its boards, and the memory for both.
+"""The wire layout of rounds: the answers, the states that a leader posts on its boards, and the memory for both.
 
 | on a board | has |
 | ---------- | --- |
 | round_start | the vectors for the cohort of a round: the shared ones, or those of `ask` |
 | round_end  | the shared vectors after a sync point, with the EMA of the generator |
-| shared     | the same for the workers that may lead, where the cohort gets something else |
+| shared     | the same for the workers that may lead, if the cohort gets the vectors of `ask` instead |
 
-The moments of an optimiser that `merge` uses are beside these on boards of their own: the next leader alone reads them.
+If `merge` uses an optimiser, its moments are on separate boards, which only the next leader reads.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from degan.utils.integer_vectors import is_carrier
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 
-# The kinds of an answer: as it is, or in a secure sum.
+# The message kinds of an answer: plain, or masked for a secure sum.
 RESULT, MASKED = "result", "masked"
 # The vectors of a state: all shared vectors, G's EMA, and for the next leader the moments of an optimiser.
 MODEL, SMOOTH, MOMENTS = "model", "smooth", "moments"
-# The vectors of `ask`, where an algorithm has that method, and then the board that the shared vectors have.
+# If an algorithm defines `ask`: the name of its vectors, and the separate board for the shared vectors.
 ASKED, SHARED = "asked", "shared"
 # How many rounds the leader's boards keep; each is named after the announcement of its models. A slow worker may still
-# read the model of the round before, and that of the newest sync point.
+# read the previous round's model, and the newest sync point's.
 KEPT = {"round_start": 2, "round_end": 1}
-# How many states the board for the workers that may lead keeps.
+# How many states are kept on the board that only potential leaders read.
 KEPT_STATES = 2
 
 Kinds = dict[str, tuple[int, Codec]]
 
 
 def swapped_of(settings: Experiment, learner: Learner) -> str:
-    """The name of the network that the members pass on to each other; "" for none, and for one that is local."""
+    """The name of the network that the members pass on to each other; "" if there is none, or it is kept local."""
     name = _wanted_swap(settings)
     return "" if name in learner.local_networks else name
 
@@ -59,7 +59,7 @@ def _wanted_swap(settings: Experiment) -> str:
 
 
 def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
-    """The vectors on the wire: number of values and codec by kind. Raises UsageError: no network of that name swaps."""
+    """The size and codec of each message kind. Raises UsageError: `swapped` is not the name of a network."""
     mode = in_rounds(settings.mode)
     swapped = swapped_of(settings, learner)
     if settings.privacy.has_secure_sum:
@@ -80,7 +80,7 @@ def states_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds
     """The vectors of a leader's states: number of values and codec by name."""
     codec = in_rounds(settings.mode).codec
     raw = build_codec("raw")
-    # The shared vectors are exact where only the workers that may lead read them, which is rare.
+    # Send the shared vectors raw if only potential leaders read them, as they are read rarely.
     states = {MODEL: (sum(found.given.values()), raw if found.asked else codec_for(codec, found.given))}
     if average := names.size_of(learner.sizes, names.of_average(learner.sizes)):
         states[SMOOTH] = average, raw
@@ -109,18 +109,18 @@ def buffer_counters(learner: Learner) -> dict[str, int]:
 
 
 def answer_codec(settings: Experiment) -> str:
-    """The codec of the answers: `feedback_codec` where a mode has that."""
+    """The codec of the answers: `feedback_codec` if the mode sets it, else `codec`."""
     return optional(settings.mode).feedback_codec or in_rounds(settings.mode).codec
 
 
 def has_scale(settings: Experiment, found: Rehearsal) -> bool:
-    """Whether answers are scaled for their codec. A model fills its own range; a gradient may have any size."""
+    """Whether answers are scaled for their codec. Weights fit float16's range; gradients may not."""
     has_integers = any(map(is_carrier, found.answer))
     return answer_codec(settings) == "float16" and found.answer != found.given and not has_integers
 
 
 def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
-    """The moments of the shared networks, where the leader trains these and the others only read them."""
+    """The moments of the shared networks, if the leader trains them and the other workers only read them."""
     if not found.asked or not found.learns:
         return []
     moments = filter(names.is_moment, learner.sizes)
@@ -128,9 +128,9 @@ def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
 
 
 def peers_of(settings: Experiment, worker: int) -> tuple[int, ...]:
-    """The workers that a worker follows: all others if it may lead or they swap, and else those that may."""
+    """The workers that a worker follows: all others if it may lead or they swap, else the potential leaders."""
     leaders = leaders_of(settings)
-    # A swap is between any two. In a secure sum each worker counts the sites, and pins their identities.
+    # Any two workers may swap. In a secure sum each worker counts the sites, and pins their identities.
     follows_all = worker in leaders or bool(_wanted_swap(settings)) or settings.privacy.has_secure_sum
     return tuple(peer for peer in range(settings.workers) if peer != worker and (follows_all or peer in leaders))
 

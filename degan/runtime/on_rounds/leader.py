@@ -33,8 +33,8 @@ class Round(NamedTuple):
 
     Attributes:
         began_s: the time of the announcement (monotonic).
-        deadline_s: how long its answers are awaited.
-        is_swap: whether the members then pass a network on.
+        deadline_s: how long the leader waits for answers.
+        is_swap: whether the members swap a network afterwards.
     """
 
     step: int
@@ -48,8 +48,8 @@ class Gathered(NamedTuple):
     """The answers of a round.
 
     Attributes:
-        messages: those of the other workers, by sender.
-        losses: of this worker's own part.
+        messages: the other workers' answers, by sender.
+        losses: the losses of this worker's own training in the round.
         is_unheard: whether others were asked, and none has answered.
     """
 
@@ -60,10 +60,10 @@ class Gathered(NamedTuple):
 
 
 class Leader:
-    """One worker as the leader, from the main thread.
+    """The leader's side of a round; main thread only.
 
     Args:
-        member: this worker's own part, where it is in the cohort.
+        member: computes this worker's own answer if it is in the cohort.
     """
 
     def __init__(
@@ -85,13 +85,13 @@ class Leader:
         rounds = link.rounds
         self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
         all_have_it = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
-        # Whether a successor may lack the newest model, and members of a cohort have it.
+        # Whether a successor may lack the newest model, and could then request it from the cohort's members.
         self._may_recall = not (all_have_it or shared.is_apart)
         # The incarnation of each worker that can be asked.
         self._incarnations: dict[int, str] = {}
 
     def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
-        """Lead a round; returns this worker's losses, or the mean of the members' where it takes no part.
+        """Lead a round; returns this worker's losses, or the members' mean if it does not train.
 
         Raises:
             DesertedError: no other worker is left, and this one must not train alone; the shared vectors are unchanged.
@@ -162,7 +162,7 @@ class Leader:
         return [one.sender for one in messages if one is not None and term_of(one) == self._state.term]
 
     def _await_return(self, awaited: AwaitedAnswers, answered: Collection[int]) -> AwaitedAnswers | None:
-        """The answers that may still come, once `bus.min_peers` are back; None where the round needs no more."""
+        """The answers that may still come, once `bus.min_peers` are back; None if the round needs no more."""
         settings, roster, step = self._link.settings, self._rounds.roster, awaited.round
         settled = {*answered, *self._declined(awaited, answered)}
         missing = [worker for worker in awaited.senders if worker not in settled]
@@ -180,7 +180,7 @@ class Leader:
         return awaited._replace(senders=senders, incarnations=roster.incarnations())
 
     def _choose(self, live: list[int]) -> list[int]:
-        """The cohort that the algorithm wants, out of the workers that are here."""
+        """Let the algorithm choose the cohort from the live workers."""
         chosen = set(self._driver.choose(live, self._cohort))
         cohort = [worker for worker in live if worker in chosen]
         if not cohort:
@@ -191,7 +191,7 @@ class Leader:
         return cohort
 
     def _allowance_s(self, step: int, began_s: float) -> float:
-        """More time for a round after an evaluation, which must not make a slower member late."""
+        """Extra time for a round after an evaluation, so that a member that evaluates slowly is not late."""
         every = self._link.settings.run.evaluate_every
         if not every or (step - 1) % every:
             return 0.0
@@ -212,7 +212,7 @@ class Leader:
         return self._rounds.leader() != self._me
 
     def _await_live(self) -> list[int]:
-        """As the leader: the workers that can be asked to take part, in order; awaits one, unless `_needs_a_peer`."""
+        """Return the workers that can be asked, in order. Waits for at least one, unless `_needs_a_peer`."""
         mine = {self._me} if self._mode.leader_trains else set()
         live: list[int] = []
 
@@ -226,7 +226,7 @@ class Leader:
         return live
 
     def _awaited(self, round: Round) -> AwaitedAnswers:
-        """After this worker's own part of a round: the others' answers."""
+        """Specify which answers to wait for, and for how long; called after this worker's own training."""
         step, cohort, began_s, deadline_s, _ = round
         own_s = time.monotonic() - began_s
         # This worker's own steps may have taken until the deadline; the others still get the shortest wait.

@@ -31,16 +31,16 @@ class LeaderState:
 
     Args:
         me: this worker's number.
-        leadership, deadline, choices: have the term, the times of the answers, and the state of balanced sampling.
+        leadership, deadline, choices: hold the term, the response times, and the state of balanced sampling.
 
     Attributes:
-        step: the round of this worker.
-        leader: of the newest round; None before the first one.
-        own_term: the term of this worker's part in the newest round; infinite before its first one.
+        step: this worker's current round.
+        leader: the leader of the newest round; None before the first round.
+        own_term: the term in which this worker took part in the newest round; infinite before its first round.
         newest: the newest announcement of another worker's round.
-        asked, answered: how many workers, in the newest round; only its leader knows the number of answers.
+        asked, answered: how many workers were asked and answered in the newest round; only its leader knows `answered`.
         void_rounds: how many rounds had no quorum.
-        stop_at: the round after which all workers stop before the end; None for none.
+        stop_at: the round after which all workers stop early, if any.
         joined_at: the round at which this worker has joined; None if it has begun with the others.
         paused_s: when this worker's newest sync point began to evaluate and to save (monotonic).
     """
@@ -69,25 +69,25 @@ class LeaderState:
     # --- this worker --------------------------------------------------------------------------
 
     def move_to(self, step: int) -> None:
-        """This worker is at a round."""
+        """Set this worker's current round."""
         self.step = step
 
     def note_joined(self, step: int) -> None:
-        """This worker has joined the others after a round."""
+        """Note that this worker has joined the others after a round."""
         self.step = self.joined_at = step
 
     def note_pause(self, now_s: float) -> None:
-        """This worker begins to evaluate and to save."""
+        """Note that this worker begins to evaluate and to save."""
         self.paused_s = now_s
 
     def ask_to_stop(self) -> None:
-        """This worker's next announcement names the last round."""
+        """Make this worker's next announcement set the final round."""
         self._wants_stop = True
 
     # --- as a follower ------------------------------------------------------------------------
 
     def follow(self, sender: int, received: PeerMessage) -> None:
-        """Another worker leads this round."""
+        """Note that another worker leads this round."""
         self.leader = sender
         self.own_term = term_of(received)
         self.answered = None
@@ -124,7 +124,7 @@ class LeaderState:
     # --- as the leader ------------------------------------------------------------------------
 
     def claim(self) -> bool:
-        """This worker leads from here on; returns whether that begins a term."""
+        """Take the lead; returns whether that begins a new term."""
         before = self.term
         self.leader, self.own_term = self._me, self._leadership.claim(self._me)
         if self._has_discarded and self.term == before:
@@ -136,7 +136,7 @@ class LeaderState:
         """The fields of every announcement.
 
         Args:
-            term: as this worker has claimed it.
+            term: the term that this worker has claimed.
             is_asked_to_stop: whether a peer wants all to stop.
         """
         if self.stop_at is None and (self._wants_stop or is_asked_to_stop):
@@ -144,22 +144,22 @@ class LeaderState:
         return {"term": term, "stop_at": self.stop_at, "void": self.void_rounds}
 
     def tell_left_out(self) -> dict[str, Any]:
-        """The field that names the workers whose answer was left out; once."""
+        """The announcement field that lists the workers whose answers were dropped; each is listed only once."""
         workers = self._left_out
         self._left_out = []
         return {"left_out": workers} if workers else {}
 
     def note_asked(self, cohort: list[int]) -> None:
-        """This worker waits for the answers of a cohort."""
+        """Note that this worker waits for the answers of a cohort."""
         self.asked = len(cohort)
 
     def note_gathered(self, answered: int, left_out: list[int], is_void: bool) -> None:
-        """This worker's round is over: `answered` answers are usable, and those of `left_out` are not."""
+        """Note the end of this worker's round: `answered` answers are usable, and those from `left_out` are not."""
         self.answered, self._left_out = answered, [worker for worker in left_out if worker != self._me]
         self.void_rounds += is_void
 
     def note_discarded(self) -> None:
-        """This worker has lost the lead during its round.
+        """Note that this worker has lost the lead during its round.
 
         The other side of a partition may complete the round, so it counts as void only when this worker leads again in
         the same term.
@@ -192,7 +192,7 @@ class LeaderState:
         }
 
     def load_plain(self, values: Mapping[str, Any], term: int) -> None:
-        """The inverse of `to_plain`; `term` is that of the checkpoint's shared vectors."""
+        """The inverse of `to_plain`; `term` is the term of the checkpoint's shared vectors."""
         self.void_rounds = int(values.get("void_rounds", 0))
         self._deadline.load_plain(values.get("answers_s", []))
         if sampled := values.get("sampled"):

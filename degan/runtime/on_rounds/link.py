@@ -1,4 +1,4 @@
-"""What the parts of a worker in rounds share: the settings, and the connection to the peers."""
+"""What the components of the rounds runner share: the settings, and the connection to the peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from peers.session.rendezvous import Rendezvous
 
 
 class DesertedError(Exception):
-    """No peer is left for a round, which this worker must not train alone; it repeats the round when one is back."""
+    """No peer is left for a round, which this worker must not train alone; it repeats the round when a peer returns."""
 
 
 @dataclass
@@ -40,8 +40,8 @@ class Link:
     Attributes:
         me: this worker's number.
         rehearsal: the vectors that the algorithm sends.
-        log: called with each log line.
-        predicted: each part adds its own transfers.
+        log: called with each log message.
+        predicted: the traffic predicted from the layout; each component adds its own transfers.
     """
 
     settings: Experiment
@@ -63,11 +63,11 @@ class Link:
 
     @property
     def has_reminders(self) -> bool:
-        """Whether members send those of `degan.runtime.on_rounds.reminders`."""
+        """Whether members send reminders; see `degan.runtime.on_rounds.reminders`."""
         return not self.has_deadline and outgoing.is_sent(self.settings, "decline")
 
     def check_unfinished(self) -> None:
-        """Before this worker leads: raise LeaseExpiredError if a peer has finished, whose model is the run's."""
+        """Before this worker leads: raise LeaseExpiredError if a peer has finished and has the final model."""
         if self.rounds.roster.company(self.settings.run.steps).has_finished:
             raise LeaseExpiredError("the others have finished, and this worker lacks their final model")
 

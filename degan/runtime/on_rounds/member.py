@@ -1,4 +1,4 @@
-"""A worker's part in a round as a member of the cohort: read the question, `answer`, send the answer to the leader."""
+"""A round as a cohort member: read the leader's vectors, call `answer`, send the result to the leader."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from peers.types import PeerMessage
 
 
 class Member:
-    """One worker as a member, from the main thread.
+    """A member's side of a round; main thread only.
 
     Args:
-        attack: of a byzantine worker; None for an honest one.
+        attack: the function with which a byzantine worker corrupts its answers; None for an honest worker.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Member:
             self._stay_out(sender, received)
         losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
         if self._shared.stands_by(step) and self._shared.is_apart:
-            # The round does not wait for vectors that only a worker that may lead reads.
+            # Read these after answering, so that the round does not wait for vectors that only potential leaders need.
             try:
                 self._shared.read(received)
             except MISSED as error:
@@ -76,10 +76,10 @@ class Member:
         return losses
 
     def _stay_out(self, sender: int, received: PeerMessage) -> None:
-        """This worker gives no answer to a round, which its leader learns at the deadline."""
+        """Skip a round. Nothing is sent: the leader notices at the deadline."""
 
     def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
-        """Answer a leader, and then pass a network on if the leader asks for that; returns the losses."""
+        """Answer a leader, and then swap a network if the leader requests it; returns the losses."""
         step = received.round
         incarnations = self._rounds.roster.incarnations()
         answer, losses = self.answer(asked)
@@ -95,7 +95,7 @@ class Member:
         return losses
 
     def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
-        """This worker's answer as one vector, and the mean losses of its local steps."""
+        """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""
         self._shared.release()
         if self._link.mode.optimiser_state == "reset":
             self._training.learner.reset_optimisers()
@@ -108,7 +108,7 @@ class Member:
 
 
 def _attacked(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:
-    """A vector of a byzantine worker, with the attack applied to its update."""
+    """Apply a byzantine worker's attack to the update in a vector."""
     if before is None or before.size != vector.size:
         return attack(vector)
     return np.asarray(before + attack(vector - before))

@@ -1,4 +1,4 @@
-"""The fields that peers send in small maps, checked before use."""
+"""Validates the fields that peers send in small control messages."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from peers.errors import MessageError
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage
 
-MAX_COUNT = 2**48  # The bound of samples, rounds and terms.
+MAX_COUNT = 2**48  # The upper bound on sample counts, rounds and terms.
 MAX_CLASSES = 2**16
 
 
 def whole(fields: dict[str, Any], name: str) -> int:
-    """A number that a leader claims.
+    """Read a non-negative integer from a leader's announcement.
 
     Raises:
         MessageError: the number is missing or impossible.
@@ -27,13 +27,13 @@ def whole(fields: dict[str, Any], name: str) -> int:
 
 
 def counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[str, int]:
-    """The counters that go with the vectors of a network.
+    """Read the counters that are sent with a network's vectors.
 
     Args:
-        what: the network, for the error.
+        what: a description of the network, for the error message.
 
     Raises:
-        MessageError: one of them is missing or impossible.
+        MessageError: a counter is missing or impossible.
     """
     found = {name: extras.get(name, -1.0) for name in names}
     if any(not 0 <= count < MAX_COUNT for count in found.values()):
@@ -42,7 +42,7 @@ def counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[
 
 
 def plain_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
-    """A worker's peer info without impossible values: `samples`, and `histogram` over the classes."""
+    """Keep only the valid values of a worker's peer info: `samples`, and `histogram` over the classes."""
     found: dict[str, Any] = {}
     if is_count(peer_info.get("samples")):
         found["samples"] = peer_info["samples"]
@@ -53,7 +53,7 @@ def plain_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
 
 
 def mean_losses(messages: dict[int, PeerMessage], names: Sequence[str]) -> dict[str, float]:
-    """The losses of a leader that does not train: the mean of the named losses over the answers that have all."""
+    """The losses of a leader that does not train: the mean of the named losses over the answers that have them all."""
     rows = [message.extras for message in messages.values() if set(names) <= message.extras.keys()]
     return {name: sum(row[name] for row in rows) / len(rows) for name in names if rows}
 

@@ -1,8 +1,8 @@
-"""Which answers are in the shared vectors, so that a worker can call `OnRounds.on_unmerged`. No I/O.
+"""Tracks which answers were merged into the shared vectors, so that a worker can call `OnRounds.on_unmerged`. No I/O.
 
 For each worker the shared vectors have a receipt: the round of its newest answer that was merged into them. Receipts
-travel in the leader's announcements and are checkpointed with the vectors, so they outlive a leader and fall back with
-the vectors when rounds are lost. An algorithm without `on_unmerged` has none.
+are sent in the leader's announcements and are checkpointed with the vectors, so they outlive a leader and roll back
+with the vectors when rounds are lost. An algorithm without `on_unmerged` has no receipts.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ class Receipts:
     """The receipts as one worker knows them.
 
     Args:
-        algorithm, workers: the class that trains, and the number of seats.
+        algorithm, workers: the algorithm class, and the number of seats.
 
     Attributes:
-        rounds: by worker, the round of its newest merged answer, or 0; empty where the algorithm does not ask.
+        rounds: by worker, the round of its newest merged answer, or 0; empty if the algorithm has no `on_unmerged`.
     """
 
     def __init__(self, algorithm: type[Algorithm], workers: int):
         is_wanted = issubclass(algorithm, OnRounds) and algorithm.on_unmerged is not OnRounds.on_unmerged
         self.rounds = [0] * workers if is_wanted else []
-        # This worker's newest answer, until it has been reported as unmerged: who gave it, and in which round.
+        # This worker's newest answer, until it has been reported as unmerged: its driver and its round.
         self._open: tuple[Driver, int] | None = None
 
     def note_answer(self, driver: Driver) -> None:
@@ -57,12 +57,12 @@ class Receipts:
         return found if is_valid else None
 
     def adopt(self, fields: Mapping[str, Any], round: int) -> None:
-        """Take the receipts of an announcement, for shared vectors of this round; these may be older than it is."""
+        """Adopt an announcement's receipts for the shared vectors of `round`, which may predate the announcement."""
         if (announced := self._of(fields)) is not None:
             self.rounds = [merged if merged <= round else 0 for merged in announced]
 
     def settle(self, fields: Mapping[str, Any]) -> None:
-        """Tell the algorithm if an announcement that was made after its newest answer has no receipt for it."""
+        """Call `on_unmerged` if an announcement made after this worker's newest answer has no receipt for it."""
         if self._open is None or (announced := self._of(fields)) is None:
             return
         driver, round = self._open

@@ -1,7 +1,7 @@
-"""How a worker that lacks the newest state of the run gets it: a successor by `Recall`, a restarted worker by `join`.
+"""Recovers the run's newest state: a new leader uses `Recall`, and a restarted worker uses `join`.
 
-The workers that trained in the newest round have its model. A successor asks one after the other, and the first model
-that fits the announcement of that round counts.
+The workers that trained in the newest round have its model. A new leader asks them in turn, and takes the first model
+that matches that round's announcement.
 
 Invariants: a recalled model is used only if it has the digest that its leader announced, so a worker that
 answers with anything else only costs time.
@@ -25,9 +25,9 @@ from peers.types import PeerMessage
 
 # The term of the leader that made a model, and the round.
 Version = tuple[int, int]
-# The kinds of the request, a small map, and of the answer, a model.
+# The message kinds of the request (a small map) and of the reply (a model).
 WANT, GIVEN = "want", "given"
-# The errors of an announced model that cannot be used: this worker then misses one round.
+# The errors raised if an announced model cannot be used; this worker then misses one round.
 MISSED = (StalledError, BusError, MessageError)
 
 
@@ -36,7 +36,7 @@ class Recall:
 
     Args:
         rounds: the rounds with the peers.
-        log: called with each log line.
+        log: called with each log message.
     """
 
     def __init__(self, rounds: LeaderRounds, log: Callable[[str], None]):
@@ -44,11 +44,11 @@ class Recall:
         self._roster = rounds.roster
 
     def askers(self) -> list[int]:
-        """The workers that may lead and wait for this one's model."""
+        """The workers that may lead and are waiting for this worker's model."""
         return [sender for sender in self._messages.all_of(WANT) if self._rounds.leadership.may_lead(sender)]
 
     def give(self, model: np.ndarray) -> int:
-        """Send this worker's global model, float32 (model,), to those that wait; returns how many they were."""
+        """Send this worker's global model, float32 (model,), to the workers that asked; returns their number."""
         askers = self.askers()
         for sender in askers:
             self._messages.take_newest(WANT, sender)
@@ -56,14 +56,14 @@ class Recall:
         return len(askers)
 
     def ask(self, workers: Iterable[int], digest: str, patience_s: float) -> np.ndarray | None:
-        """The model with this digest, float32 (model,), from one of these workers; None if nobody has it.
+        """Fetch the model with this digest, float32 (model,), from one of these workers; None if nobody has it.
 
         Args:
-            patience_s: the timeout for all of them together; they may still be training.
+            patience_s: the total timeout for all workers; they may still be training.
         """
         until_s = time.monotonic() + patience_s
         for worker in workers:
-            # This worker itself may have been in the cohort, and is no peer.
+            # This worker itself may have been in the cohort, and is not in the roster.
             peer = self._roster.peers.get(worker)
             left_s = max(0.0, until_s - time.monotonic())
             received = self._ask(worker, left_s) if peer is not None and peer.is_here else None
@@ -91,12 +91,12 @@ class Recall:
 
 
 def digest_of(model: np.ndarray) -> str:
-    """The digest of a model, float32 (model,), by which an announcement names it."""
+    """The digest of a model, float32 (model,), by which an announcement identifies it."""
     return hashlib.sha256(as_bytes(model)).hexdigest()
 
 
 def version_of(message: PeerMessage) -> Version:
-    """The model that an announcement names. Raises MessageError."""
+    """The version of the model in an announcement. Raises MessageError."""
     found = message.fields.get("model")
     if not isinstance(found, list) or len(found) != 2 or not all(map(is_count, found)):
         raise MessageError("malformed", f"round {message.round} names no model")
@@ -119,14 +119,14 @@ def join(
     Args:
         start: the result of the rendezvous.
         own: the round of this worker's newest checkpoint.
-        steps: rounds of the whole run.
-        patience_s: how long to wait for an announcement that is as new as the leases.
-        may_lead: whether this worker leads where no other worker does.
+        steps: the total number of rounds in the run.
+        patience_s: how long to wait for an announcement that is as recent as the round shown in the peers' leases.
+        may_lead: whether this worker leads if no other worker does.
         catch_up: fetches the state that an announcement names; raises one of `MISSED`.
-        log: called with each log line.
+        log: called with each log message.
 
     Returns:
-        the newest round that is over for this worker, and a leader's announcement of it; None where no worker leads.
+        the newest round that is over for this worker, and a leader's announcement of it; None if no worker leads.
 
     Raises:
         LeaseExpiredError: all peers that this worker was to join have restarted or left; it must meet again.
@@ -148,7 +148,7 @@ def join(
         newest = rounds.newest()
         if newest is None or newest[1] is tried:
             return None
-        # The oldest kept announcement is read first. A worker in a round has read that of the round before.
+        # The oldest kept announcement is read first. A worker in a round has read the previous round's.
         return newest if newest[1].round >= start.furthest - 1 or time.monotonic() >= until_s else None
 
     def look() -> bool:

@@ -1,9 +1,9 @@
-"""How a round without a deadline ends although a live member's answer is missing.
+"""Reminders, which end a round without a deadline even though a live member's answer is missing.
 
 The answer may have been refused on arrival, or the member may be past a round that a new leader repeats. In both cases
-the member waits for the next announcement while the leader waits for it. So a member that has waited for a lease sends
-`decline`: no further answer comes from it in this round. The message follows the answer on the same stream, so it never
-overtakes one that is still in transit. It is repeated with doubling pauses, in case it is lost too.
+the member waits for the next announcement while the leader waits for it. So a member that has waited for `bus.lease_s`
+sends `decline`: no further answer comes from it in this round. The message follows the answer on the same stream, so it
+never overtakes an answer that is still in transit. It is repeated with doubling pauses, in case it is lost too.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ DECLINE = "decline"
 
 
 class Reminders:
-    """The reminders of one wait for an announcement.
+    """Schedules the reminders during one wait for an announcement.
 
     Args:
         me: this worker's number.
-        first_s: the time until the first one; infinite for none.
+        first_s: the time until the first reminder; infinite to send none.
         send: as `peers.session.session.Session.send`.
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, me: int, first_s: float, send: Callable[..., None], now: Callable[[], float] = time.monotonic):

@@ -4,29 +4,29 @@
     member: read them -> `answer` -> `result` to the leader
     leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
 
-Here the parts of `degan.runtime.on_rounds` are put together: `leader` and `member` have the two sides of a round,
-`aggregator` prepares the answers for `merge`, and `leader_state` has all that a leader knows and passes on.
+This module assembles `degan.runtime.on_rounds`: `leader` and `member` implement the two sides of a round, `aggregator`
+prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
 
-With `privacy.secure_sum` both sides are those of `degan.runtime.secure_sum`.
+With `privacy.secure_sum` both sides come from `degan.runtime.secure_sum`.
 
 A step is a round. At a sync point (an evaluation, a snapshot, a checkpoint, the end) the leader posts the shared
 vectors (`round_end`). All live workers fetch them, and then hold the same model.
 
-A worker that may lead follows all others; the other workers follow these alone. Only the cohort reads a round's model,
+A worker that may lead follows all others; the other workers follow only these. Only the cohort reads a round's model,
 and all workers do at a sync point. When the leader is gone, the next live worker of the list continues. It gets the
 newest model from the node of the dead leader, or else from a worker that has trained it. With `standby: k` the workers
 that may lead read the model in every k-th round as well. The optimisers' moments stay with their worker
 (`optimiser_state: keep`), are reset in every round (`reset`), or are averaged and sent with the model (`average`). The
-workers that may lead keep G's EMA, in which a round counts as `local_steps` steps. The rounds that a worker
-has not read count with the next one.
+workers that may lead keep G's EMA, in which a round counts as `local_steps` steps. Rounds that a worker has not read
+are counted with the next round that it reads.
 
-A restarted worker takes part in the next round, or in its own where `degan.settings.script.holds_rounds_open`.
-A worker that was too slow for a round continues with the newest round.
+A restarted worker takes part in the next round, or in its interrupted round if rounds are held open
+(`degan.settings.script.holds_rounds_open`). A worker that was too slow for a round continues with the newest round.
 A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
 state.
 
 Invariants: between two rounds there is one model. A member that dies is missing from its round only. When the
-leader dies, at most its round is lost, as long as its node or one member of that round lives. Where `ask` returns
+leader dies, at most its round is lost, as long as its node or one member of that round lives. If `ask` returns
 something other than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
 """
 
@@ -99,7 +99,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     """See `degan.runtime.mode.Mode`.
 
     Args:
-        found: the vectors that the algorithm sends; None for a rehearsal here.
+        found: the vectors that the algorithm sends; None to rehearse here.
     """
 
     # At a sync point all workers hold the same model.
@@ -135,7 +135,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
         self._member, self._leader = self._new_sides()
-        # Whether this worker needs the vectors of each round, so that it can read some before their announcement.
+        # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
         self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
         # A round that a new leader repeats at a sync point needs data, too.
         self._next_batch: Callable[[], Batch] | None = None
@@ -152,7 +152,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         )
 
     def _new_sides(self) -> tuple[Member, Leader]:
-        """This worker as a member and as the leader."""
+        """Create this worker's `Member` and `Leader`."""
         common = self._link, self._state, self.driver, self._shared, self._swaps
         if self._sites is None:
             member = Member(*common, self.attack)
@@ -162,7 +162,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         return member, SecureLeader(self._sites, encoding, *common, self._announcements, self._cohort, member)
 
     def _new_link(self, found: Rehearsal, peer_info: dict[str, Any]) -> Link:
-        """Make the rounds with the peers, and the meeting."""
+        """Create the `LeaderRounds` and the `Meeting`."""
         settings, learner, bus, facts = self._settings, self._learner, self.bus, self.context.facts
         if settings.mode.is_own:
             facts = facts | {"mode (vectors)": str(found)}
@@ -204,7 +204,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
         start = self.meeting.meet(checkpoints)
-        # A checkpoint, or a leader, has newer shared vectors.
+        # These initial shared vectors are replaced if a checkpoint or a leader has newer ones.
         self._shared.start(self.driver)
         self._cohort.note(start)
         if self._sites is not None:
@@ -255,7 +255,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
 
     def _catch_up(self, sender: int, received: PeerMessage) -> None:
-        """Fetch the state to begin in the middle of a run, after this announcement. Raises one of `MISSED`."""
+        """Fetch the state needed to join a running run after this announcement. Raises one of `MISSED`."""
         if self._link.may_lead:
             self._shared.read(received)
         if self._swaps.network:
@@ -348,7 +348,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     # --- the end ------------------------------------------------------------------------------
 
     def _hide_update(self) -> None:
-        """In a secure sum, before the networks are saved or handed over: nothing in them is of this site alone."""
+        """In a secure sum, replace this site's own update by the shared model before the networks are saved or sent."""
         if self._sites is not None and self._shared.model.size:
             self._shared.hold()
 
@@ -368,12 +368,12 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         if is_together:
             self._rounds.finish(self._state.step)
         else:
-            # The leader waits for the answer to a round that a goodbye names.
+            # The leader waits for an answer to the round in the goodbye, so an unfinished round must not be in it.
             self._rounds.session.leave(self._state.step - self._training.is_in_pass)
 
     def close(self) -> None:
         try:
-            # A script's next incarnation begins with these networks, and may give them as the initial weights.
+            # A script's next incarnation begins with these networks, and may send them as the initial weights.
             with contextlib.suppress(UsageError):
                 self._hide_update()
         finally:
@@ -392,7 +392,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         return self._state.stop_at
 
     def is_first(self) -> bool:
-        # Every worker follows those that may lead, so all agree on the first of them.
+        # Every worker follows the potential leaders, so all agree on the first of them.
         may_lead = self._rounds.leadership.may_lead
         return may_lead(self._me) and not any(
             peer < self._me and may_lead(peer) for peer in self._rounds.roster.reached(self._state.step)
@@ -430,12 +430,12 @@ def deadline_of(settings: Experiment) -> AdaptiveDeadline:
     """The deadline of a run's rounds, before the first answer."""
     deadline = in_rounds(settings.mode).deadline
     training_s = optional(settings.mode).local_time_s or 0.0
-    # Most answers come right after the time of training; a slow site's last step and its upload take longer.
+    # Most answers come right after the training time; a slow site's last step and its upload take longer.
     return AdaptiveDeadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
 
 
 def stragglers(settings: Experiment) -> dict[int, int]:
-    """FeGAN's weak workers and their local steps; drawn from the seed, the same on every worker."""
+    """FeGAN's stragglers (weak workers) and their local steps; drawn from the seed, the same on every worker."""
     mode = in_rounds(settings.mode)
     random = np.random.default_rng(spawn_seed(settings.seed, "stragglers"))
     count = round(mode.stragglers.fraction * settings.workers)

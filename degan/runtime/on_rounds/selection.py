@@ -98,7 +98,7 @@ def cohort_size(fraction: float, live: int) -> int:
 
 
 def quorum(share: float, asked: int) -> int:
-    """How many answers a round needs: `share` of the workers that were asked, rounded up.
+    """How many answers a round needs: the fraction `share` of the workers that were asked, rounded up.
 
     Rounding alone can put a product of floats above its exact integer value. So 0.28 x 25 workers are 7, not 8.
     """
@@ -106,13 +106,13 @@ def quorum(share: float, asked: int) -> int:
 
 
 def uniform(live: Sequence[int], size: int, seed: int, round: int) -> list[int]:
-    """`size` of the live workers, each set of them equally likely; in worker order.
+    """Choose `size` of the live workers uniformly at random; returns them in worker order.
 
     Args:
         live: worker numbers, each once, in any order.
         size: how many, 1 to `len(live)`.
-        seed: of the experiment, >= 0.
-        round: its number, >= 0.
+        seed: the experiment's seed, >= 0.
+        round: the round's number, >= 0.
 
     Raises:
         ValueError: a worker is listed twice, or `size` does not fit.
@@ -127,12 +127,12 @@ def uniform(live: Sequence[int], size: int, seed: int, round: int) -> list[int]:
 def balanced(
     live: Sequence[int], size: int, histograms: Mapping[int, np.ndarray], state: BalancedState
 ) -> tuple[list[int], BalancedState]:
-    """`size` of the live workers, such that all classes have been seen about equally often; and the next state.
+    """Choose `size` of the live workers so that all classes are seen about equally often.
 
     Until the cohort is full: take the class with the smallest count that a worker outside the cohort holds, add the
     holder that follows the class' turn in worker order, and add its whole histogram to the counts. Of classes with
     equal counts the lowest goes first, as in the released code. The histogram of the added worker then breaks the
-    tie. Nothing is drawn, so there is no seed and no round.
+    tie. Nothing is random, so there is no seed and no round.
 
     Workers without a sample of any class are added only when no other worker is left, the lowest first.
 
@@ -142,8 +142,8 @@ def balanced(
     Args:
         live: worker numbers, each once, in any order.
         size: how many, 1 to `len(live)`.
-        histograms: for (at least) each live worker its samples of each class, integers `(classes,)`, >= 0.
-        state: the one after the last round; `BalancedState.fresh(classes)` before the first round.
+        histograms: the sample count of each class, for (at least) each live worker; integers `(classes,)`, >= 0.
+        state: the state after the previous round; `BalancedState.fresh(classes)` before the first round.
 
     Returns:
         The cohort in worker order, and the state for the next round.
@@ -189,10 +189,10 @@ def weights(
     """The weight of each answer in the mean; each weight is at least 0, their sum is 1.
 
     `uniform` and `size` read only the workers that answered. With `kl` worker j's score is
-    KL(histogram_j || global histogram) x size_j / total size, where both histograms are shares and the size is the sum
-    of the histogram. "Global" and "total" are over all workers in `histograms`, with or without an answer. The
+    KL(histogram_j || global histogram) x size_j / total size, where both histograms are normalised and the size is the
+    sum of the histogram. "Global" and "total" are over all workers in `histograms`, with or without an answer. The
     released code takes them over the whole training set, as constants, so that a score does not depend on which
-    workers answer. The histograms of all workers that ever sent one are the nearest to this that a leader knows.
+    workers answer. The histograms of all workers that ever sent one are a leader's closest approximation of this.
 
     The weight, before all are divided by their sum:
 
@@ -204,7 +204,7 @@ def weights(
 
     As released, a more divergent worker weighs more. The released weights of `linear` are the scores themselves.
     Departure: the released dirac thresholds normalised scores at 0.5, which leaves one or two workers, or none and
-    then 0/0. Half of the uniform share always leaves the heaviest. Where all weights would be 0 (no worker has samples;
+    then 0/0. Half of the uniform share always leaves the heaviest. If all weights would be 0 (no worker has samples;
     `linear` as released when no worker diverges) they are uniform.
 
     The largest possible effect: the global histogram includes worker j's, so KL is at most log(total size / size_j) and
@@ -213,8 +213,8 @@ def weights(
 
     Args:
         answered: worker numbers, each once, in any order; at least one.
-        sizes: for `size`, the samples of (at least) each worker that answered, >= 0.
-        histograms: for `kl`, the samples of each class of every known worker, integers `(classes,)`, >= 0.
+        sizes: for `size`, the sample count of (at least) each worker that answered, >= 0.
+        histograms: for `kl`, the sample count of each class for every known worker, integers `(classes,)`, >= 0.
 
     Returns:
         The weight of each worker that answered, in worker order.
@@ -267,7 +267,7 @@ def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: M
 
 
 def without_light(raw: np.ndarray) -> np.ndarray:
-    """The weights, with 0 for those under half of the uniform share; the heaviest always stays.
+    """Set weights under half of the uniform share to 0; the largest weight always stays.
 
     Args:
         raw: float64 `(k,)`, >= 0, with a positive sum that need not be 1.
@@ -276,7 +276,7 @@ def without_light(raw: np.ndarray) -> np.ndarray:
 
 
 def _members(workers: Sequence[int], size: int) -> list[int]:
-    """The workers in order, after a check that each is listed once and that there are enough for `size`."""
+    """Sort the workers, after checking that each is listed once and that there are enough for `size`."""
     if len(set(workers)) != len(workers):
         raise ValueError(f"a worker is listed twice: {sorted(workers)}")
     if not 1 <= size <= len(workers):
@@ -308,7 +308,7 @@ def _sizes(workers: list[int], sizes: Mapping[int, int]) -> np.ndarray:
 
 
 class CohortPolicy:
-    """The choices of a leader. No I/O.
+    """Chooses a leader's cohorts and the weights of the answers. No I/O.
 
     Args:
         settings: the experiment.
@@ -316,7 +316,7 @@ class CohortPolicy:
 
     Attributes:
         sampled: the state of balanced sampling, which the next leader inherits.
-        has_all: whether each cohort has all workers that are here.
+        has_all: whether every cohort contains all live workers.
     """
 
     def __init__(self, settings: Experiment, peer_infos: dict[int, dict[str, Any]]):
@@ -338,7 +338,7 @@ class CohortPolicy:
         return self._peer_infos.get(worker, {})
 
     def sample(self, live: list[int], step: int) -> list[int]:
-        """The cohort that the settings want, out of the workers that are here."""
+        """Sample a cohort from the live workers, as the settings specify."""
         wanted = self._mode.cohort or cohort_size(self._mode.fraction, max(1, len(live)))
         size = min(wanted, len(live))
         if self._mode.sampling == "uniform":
@@ -377,7 +377,7 @@ class CohortPolicy:
 
 
 class Cohort(CohortPolicy):
-    """The choices of a leader that fetches the others' metadata.
+    """A `CohortPolicy` that fetches the other workers' metadata.
 
     Args:
         peer_info: metadata about this worker: `samples`, and `histogram` if it is shared.

@@ -1,12 +1,13 @@
-"""The shared vectors of a run, as one worker holds them: posted by the leader, read by those that need them.
+"""The shared vectors of a run, as one worker holds them: posted by the leader, read by the workers that need them.
 
-`HeldVectors` is their value, without I/O, which the arena uses too; `SharedVectors` adds the boards.
+`HeldVectors` holds their values without I/O, and the arena (the simulator) uses it too; `SharedVectors` adds the
+boards.
 
-All shared vectors travel concatenated. Usually the cohort gets them each round. Where `ask` gives something else, they
-are on a board for the workers that may lead, with all that the next leader needs, after every `standby` rounds
-(`on_demand`: after each).
+The shared vectors are sent concatenated. Usually the cohort gets them each round. If `ask` returns different vectors,
+the shared vectors are posted on a board for the potential leaders, with all that the next leader needs, every `standby`
+rounds (`on_demand`: every round).
 
-Invariants: a version has one value on all workers, because a vector is rounded as it travels before it counts.
+Invariants: a version has the same value on all workers, because the leader rounds it with the codec before using it.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ class HeldVectors:
         training: this worker's networks.
 
     Attributes:
-        model: the shared vectors as one, never changed in place.
-        receipts: which answers are in them.
-        is_apart: whether the cohort gets something else.
+        model: the concatenated shared vectors, never changed in place.
+        receipts: which answers were merged into them.
+        is_apart: whether the cohort gets the vectors of `ask` instead of the shared vectors.
         trains_in_place: whether the leader's networks have the result of `merge` already.
     """
 
@@ -62,7 +63,8 @@ class HeldVectors:
         self.model: np.ndarray = np.zeros(0, np.float32)
         self.receipts = Receipts(class_of(settings), settings.workers)
         self.is_apart = found.asked is not None
-        # A `zero_copy` algorithm returns the networks that it has trained; another one may return something else.
+        # A `zero_copy` algorithm returns the networks that it has trained; any other algorithm may return something
+        # else.
         self.trains_in_place = self.is_apart and found.learns and not training.copies
         # `answer` may load only a part of the shared vectors and keep the rest personal. A `zero_copy` algorithm loads
         # all, and a leader that trains in `merge` has no networks other than the shared ones.
@@ -70,10 +72,10 @@ class HeldVectors:
         self._own_names = names.of_model(sizes, self._mode.optimiser_state == "average") if keeps_own else []
         self._own: Vectors = {}
 
-    # --- by name and as one -------------------------------------------------------------------
+    # --- by name and concatenated -------------------------------------------------------------
 
     def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
-        """The vectors that a method has returned as one. Raises UsageError: they differ from those of the rehearsal."""
+        """Concatenate the vectors that a method has returned. Raises UsageError: they differ from the rehearsal's."""
         if (found := returned(self._name, method, vectors)) != sizes:
             raise UsageError(
                 f"{self._name}.{method}: returned {sizes} at first, and now {found}; return the same names and sizes"
@@ -92,7 +94,7 @@ class HeldVectors:
         return self.split(self.model, self._found.given)
 
     def rounded(self, method: str, vectors: Any) -> np.ndarray:
-        """The shared vectors that a method has returned as one, rounded as they travel. Raises as `joined`."""
+        """Concatenate the shared vectors that a method returned, and round them by the codec. Raises as `joined`."""
         return round_off(self._codec, self.joined(method, vectors, self._found.given))
 
     # --- in this worker's networks ------------------------------------------------------------
@@ -109,7 +111,7 @@ class HeldVectors:
         self._training.variances.check()
 
     def release(self) -> None:
-        """Before an answer: the networks are as this worker's last answer left them, whatever was shown since."""
+        """Before an answer: restore the networks to how this worker's last answer left them, undoing `hold`."""
         if self._own:
             self._learner.load(self._own, {})
             self._own = {}
@@ -154,7 +156,7 @@ class HeldVectors:
     # --- with the answers of a round ----------------------------------------------------------
 
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
-        """The next shared vectors as one, from the result of a round."""
+        """Merge a round's answers; returns the next shared vectors, concatenated."""
         received = aggregator.result()
         merged = self.rounded("merge", driver.merge(self.by_name(), received))
         self.receipts.note_merge(driver.algorithm.t, aggregator.counted)
@@ -170,8 +172,8 @@ class SharedVectors(HeldVectors):
     """Posts and reads the shared vectors of one worker; main thread only.
 
     Attributes:
-        version: of the model: the term of its leader, and the round after which it holds.
-        steps: the number of sequential local steps behind the model.
+        version: the model's version: the term of its leader, and the round that produced it.
+        steps: the number of sequential local steps that produced the model.
     """
 
     def __init__(self, link: Link, training: Training):
@@ -184,14 +186,14 @@ class SharedVectors(HeldVectors):
         self._bytes = {name: link.layout.on_boards.payload_bytes(name) for name in link.layout.states}
         self._average_names = names.of_average(sizes)
         self._moment_names = moments_of(self._learner, self._found)
-        # With any vector of a network come its counters.
+        # Requesting any vector of a network also returns its counters.
         statistics = [name for name in sizes if name.endswith(names.BUFFERS)]
         self._state_names = [*statistics, *self._average_names, *self._moment_names]
         self.version: Version = (0, 0)
         self.steps = 0
-        # As the leader: the newest version on the board for those that may lead.
+        # As the leader: the newest version on the board for potential leaders.
         self._posted: Version = (0, 0)
-        # The newest vectors of `ask` as one, where these are not the shared ones.
+        # The newest vectors of `ask`, concatenated, if they are not the shared vectors.
         self._question: np.ndarray | None = None
 
     def adopt(self, model: np.ndarray, version: Version, steps: int) -> None:
@@ -221,7 +223,7 @@ class SharedVectors(HeldVectors):
         return self._posted if self.is_apart else self.version
 
     def ask(self, step: int, asked: Any) -> Vectors:
-        """As the leader: post what the algorithm asks the cohort; returns the same for this worker."""
+        """As the leader: post the vectors of `ask` for the cohort; returns them for this worker's answer."""
         self._settle()
         if self._found.asked is None:
             self._post("round_start", step, {MODEL: self.model}, KEPT["round_start"])
@@ -231,7 +233,7 @@ class SharedVectors(HeldVectors):
         return self.split(question, self._found.asked)
 
     def read_asked(self, received: PeerMessage) -> Vectors:
-        """As a member of the cohort: what a round asks. Raises one of `MISSED`."""
+        """As a member of the cohort: read the vectors that the leader has posted. Raises one of `MISSED`."""
         if self._found.asked is None:
             self.read(received)
             return self.by_name()
@@ -242,11 +244,11 @@ class SharedVectors(HeldVectors):
 
     @property
     def question(self) -> np.ndarray:
-        """What the newest round has asked, as one vector; the algorithm has not changed it."""
+        """The vectors sent to the cohort in the newest round, concatenated and unmodified by the algorithm."""
         return self.model if self._question is None else self._question
 
     def asked_vectors(self) -> Vectors:
-        """`question` by name; only to be read."""
+        """`question`, split by name; must not be modified."""
         sizes = self._found.asked or self._found.given
         return names.split(self.question, sizes, sizes)
 
@@ -293,7 +295,7 @@ class SharedVectors(HeldVectors):
     # --- with the EMA and the counters --------------------------------------------------------
 
     def end(self, step: int) -> dict[str, Any]:
-        """As the leader at a sync point: post the state after a round; returns the fields that name it."""
+        """As the leader at a sync point: post the state after a round; returns the fields that identify it."""
         self._settle()
         self.hold()
         self._post_state("round_end", step, KEPT["round_end"])
@@ -301,7 +303,7 @@ class SharedVectors(HeldVectors):
         return {"model": list(self.version), "steps": self.steps}
 
     def end_round(self, step: int) -> None:
-        """As the leader after a round: post a state for the workers that may lead, if it is time for that."""
+        """As the leader after a round: post a state for the workers that may lead, if one is due."""
         if step % (1 if self._standby == "on_demand" else self._standby) == 0:
             self._post_for_later()
 
@@ -350,8 +352,8 @@ class SharedVectors(HeldVectors):
 
         Args:
             newest: the newest announcement of a former leader's round.
-            step, term: those in which this worker begins to lead.
-            patience_s: the timeout for a worker that has them.
+            step, term: the round and the term in which this worker begins to lead.
+            patience_s: the timeout for requesting the vectors from other workers.
         """
         lost = 0 if newest is None or version_of(newest) <= self.version else self._get(newest, patience_s)
         if self.is_apart and step > 1:
@@ -386,11 +388,11 @@ class SharedVectors(HeldVectors):
         return digest_of(self.model)
 
     def is_wanted(self) -> bool:
-        """Whether a worker that begins to lead waits for this one's model."""
+        """Whether a worker that begins to lead waits for this worker's model."""
         return bool(self._recall.askers())
 
     def give(self) -> int:
-        """Give this worker's model to those that wait for it; returns how many they were."""
+        """Send this worker's model to the workers that wait for it; returns their number."""
         given = self._recall.give(self.model)
         self._predicted.add(sent_bytes=given * self._bytes[MODEL])
         return given

@@ -32,7 +32,7 @@ from degan.utils.seeds import spawn_seed
 from peers.errors import MessageError, StalledError
 from peers.types import PeerMessage
 
-# The kinds of a joiner's request, a small map, and of a network.
+# The message kinds of a joiner's request (a small map) and of a network.
 WANT = "want_network"
 SWAP = "swap"
 
@@ -40,15 +40,15 @@ _PURPOSE = 0x5A1D  # keeps this stream of random numbers apart from others drawn
 
 
 def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, int]:
-    """For each worker the one that gets its discriminator; empty where there are fewer than two workers.
+    """Map each worker to the worker that gets its network; empty if there are fewer than two workers.
 
     Permutations are drawn until one has no fixed point, so each derangement is equally likely. The result does not
     depend on the order of `workers`, so every worker computes the same by itself.
 
     Args:
-        seed: of the experiment, >= 0.
-        round: its number, >= 0.
-        workers: their numbers, each once, in any order.
+        seed: the experiment's seed, >= 0.
+        round: the round's number, >= 0.
+        workers: the workers' numbers, each once, in any order.
 
     Raises:
         ValueError: a worker is listed twice.
@@ -81,14 +81,14 @@ class IncomingSwap(NamedTuple):
 
 
 class Swaps:
-    """One worker's part in the swaps, from the main thread.
+    """One worker's side of the swaps; main thread only.
 
     Args:
-        network: the name of the network that is swapped; "" where none is. Also an attribute.
+        network: the name of the network that is swapped; "" if there is none. Also an attribute.
 
     Attributes:
         done, missed: how many networks have arrived by a swap, and how many expected ones have not.
-        givers: how many have arrived from each worker.
+        givers: how many networks have arrived from each worker.
     """
 
     def __init__(self, link: Link, learner: Learner, network: str):
@@ -107,7 +107,8 @@ class Swaps:
         """Send this worker's network after its part in a round, and note the sender of the incoming one.
 
         Args:
-            incarnations: each worker's when the round was announced; a later incarnation does not know the round.
+            incarnations: each worker's incarnation when the round was announced; a later incarnation does not know the
+                round.
         """
         if self._incoming is not None:
             self._give_up(self._incoming)
@@ -232,7 +233,7 @@ class Swaps:
         return not peer.is_here or peer.incarnation != incarnation
 
     def give(self, step: int) -> None:
-        """Before a step: send copies of the network after the step before to the workers that have asked."""
+        """Before a step: send the network, as the previous step left it, to the workers that have asked."""
         for sender in self._messages.all_of(WANT):
             received = self._messages.take_newest(WANT, sender)
             token = received.fields.get("token") if received else None

@@ -1,9 +1,10 @@
 """The secure sum: a leader learns the weighted mean of a round's answers, but no single answer.
 
-    attempt  the leader names a cohort -> each member sends  share * update + own mask + pair masks
+    attempt  the leader picks a cohort -> each member sends  share * update + own mask + pair masks
     open     all have arrived          -> each member sends the seed of its own mask, and forgets the update
 
-If a vector is missing, nobody opens: the leader names those that have answered, and the same updates get new masks.
+If a vector is missing, nobody reveals a seed: the leader starts a new attempt with the members that have answered, and
+the same updates get new masks.
 
 | file | has |
 | --- | --- |
@@ -21,7 +22,7 @@ Invariants:
 1. Pair seeds never leave a site.
 2. A site opens only its newest attempt, so an update enters at most one sum.
 3. A process answers a nonce once, and a restart changes every mask. Checkpoints hold no seeds.
-4. Each site itself enforces the least number of sites.
+4. Each site itself enforces the minimum number of sites.
 5. Nothing falls back to plain updates: the layout has no such message, and the gate refuses it.
 6. The order of the batches is secret, so a resume does not replay an update.
 

@@ -1,4 +1,4 @@
-"""The leader's sum of one attempt. No I/O: a real leader and the arena use the same object."""
+"""The leader's sum of one attempt. No I/O: a real leader and the arena (the simulator) share this code."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class SecureAggregator(Aggregator):
     """Adds masked vectors as they arrive, and then collects their seeds. There is no update filter.
 
     Args:
-        cards: of the attempt, by worker.
+        cards: the cards of the attempt's cohort, by worker.
         asked: the vectors that the members have trained from.
 
     Attributes:

@@ -1,10 +1,10 @@
 """The sum over all sites of `degan.runtime.sums`, with masked terms.
 
-That sum has a term of every seat, so nobody can drop out, and pair masks are enough. They depend on the cards of all
+That sum has a term from every seat, so nobody can drop out, and pair masks are enough. They depend on the cards of all
 seats: when a site restarts, each other site posts its term again under new masks.
 
 The terms are float64 of any magnitude, such as the squares of a table's columns. They are summed in a ring of 192 bits,
-with a step of 2^-96, and travel as limbs of 32 bits, the lowest first.
+with a step of 2^-96, and are sent as 32-bit limbs, the lowest first.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LARGEST = 2.0**80
 
 
 def _carried(limbs: np.ndarray) -> np.ndarray:
-    """int64 (LIMBS, values) with each limb in [0, 2^32), in place: the same numbers modulo the ring."""
+    """Propagate carries in place, so that each limb of int64 (LIMBS, values) is in [0, 2^32), modulo the ring."""
     for place in range(LIMBS - 1):
         limbs[place + 1] += limbs[place] >> 32
     limbs &= 0xFFFFFFFF
@@ -41,7 +41,7 @@ def _carried(limbs: np.ndarray) -> np.ndarray:
 
 
 def masked(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
-    """A term with a check word appended, masked: uint32 (LIMBS, values + 1)."""
+    """Append a check word to a term, and mask it; returns uint32 (LIMBS, values + 1)."""
     values = np.append(term, 1.0)
     scaled = np.rint(np.ldexp(np.abs(values), FRACTION_BITS))
     limbs = np.stack([np.floor(np.ldexp(scaled, -32 * place)) % 2.0**32 for place in range(LIMBS)]).astype(np.int64)
@@ -65,10 +65,10 @@ def total_of(terms: list[np.ndarray]) -> np.ndarray | None:
 
 
 class MaskedSumOverSites(SumOverSites):
-    """One worker's part. In a posted total, the digest of the cards replaces that of each term.
+    """One worker's side of the sum. In a posted total, the digest of the cards replaces each term's digest.
 
     Args:
-        sites: returns the cards of the peers, once there is a rendezvous.
+        sites: returns the `Sites`, which exists only after the rendezvous is set up.
         others: as for `SumOverSites`.
     """
 

@@ -69,7 +69,7 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
 
     Args:
         learner, shared: the sizes of the learner's vectors, and of the shared ones.
-        posts_moments: whether a leader passes the state of its optimiser on.
+        posts_moments: whether a leader sends its optimiser state to its successor.
 
     Raises:
         UsageError: names the method or the network.

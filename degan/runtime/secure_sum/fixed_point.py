@@ -1,11 +1,11 @@
-"""An answer as integers whose sum is the weighted mean. No I/O.
+"""Encodes answers as fixed-point integers whose sum is the weighted mean. No I/O.
 
 | part | words | range |
 | --- | --- | --- |
 | the changes of parameters | 32 bits | `privacy.change_range` |
 | the changes of buffers and counters, all other vectors, and a check word | 64 bits | `privacy.value_range` |
 
-A range fills a quarter of its ring, and each site multiplies by its share of the cohort's weight, so no cohort
+A range fills a quarter of its ring, and each site multiplies by its fraction of the cohort's weight, so no cohort
 overflows. On the wire both parts are the bits of one float32 vector, the 64-bit words first.
 """
 
@@ -21,7 +21,7 @@ from degan.settings.schema.privacy import Privacy
 from degan.training import names
 from degan.utils.integer_vectors import NAME, unpacked
 
-# Values that are converted or masked at once; they stay in the CPU cache.
+# The number of values that are converted or masked at once; a block stays in the CPU cache.
 BLOCK = 1 << 15
 
 
@@ -63,7 +63,7 @@ class FixedPoint:
         counters: how many integer buffers the networks have.
 
     Attributes:
-        size: of the float32 vector on the wire.
+        size: the length of the float32 vector on the wire.
         facts: everything that determines the meaning of the words.
     """
 
@@ -104,7 +104,7 @@ class FixedPoint:
     def update(
         self, answer: Vectors, asked: Vectors, counted: np.ndarray | int = 0, spare: Update | None = None
     ) -> Update:
-        """The update for an answer and its counter changes; reuses the memory of `spare`. Raises RangeError."""
+        """Build the update from an answer and its counter changes; reuses the memory of `spare`. Raises RangeError."""
         update = spare or Update(np.empty(self._wide), np.empty(self._narrow, np.float32))
         update.wide[: self._counters] = counted
         self._check("counters", update.wide[: self._counters], is_narrow=False)
@@ -129,7 +129,7 @@ class FixedPoint:
             )
 
     def encode(self, update: Update, share: float, words: np.ndarray) -> None:
-        """Write a site's term, for its share of the cohort's weight."""
+        """Encode a site's update into `words`, scaled by `share`, its fraction of the cohort's weight."""
         wide, narrow = self.parts(words)
         wide[-1] = 1
         scratch = np.empty(BLOCK)
@@ -151,7 +151,7 @@ class FixedPoint:
         return int(self._pieces[name][-1].values.stop)
 
     def decode(self, name: str, total: np.ndarray, asked: Vectors, out: np.ndarray) -> np.ndarray:
-        """Write the weighted mean of one vector, from the unmasked sum, into `out`; returns that."""
+        """Write the weighted mean of one vector, from the unmasked sum, into `out`; returns `out`."""
         wide, narrow = self.parts(total)
         scratch = np.empty(BLOCK)
         for piece in self._pieces[name]:

@@ -1,9 +1,9 @@
-"""A leader's side of a secure round: attempts until one is complete, and then its seeds.
+"""A leader's side of a secure round: repeat attempts until one is complete, then collect its seeds.
 
 | event | result |
 | --- | --- |
-| a vector is missing at the deadline | a new attempt among those that have answered |
-| the others would be too few | the missing ones get `deadline.ceiling_s` more; then the round is void |
+| a vector is missing at the deadline | a new attempt among the sites that have answered |
+| too few sites would remain | the missing sites get `deadline.ceiling_s` more; then the round is void |
 | a seed is missing | void, once that site's lease has expired, after which it sends none |
 | the check word is wrong | void |
 | too few sites are live | no round begins; the workers save and wait |
@@ -31,7 +31,7 @@ from peers.types import PeerMessage
 
 
 class SecureLeader(Leader):
-    """One worker as the leader, from the main thread.
+    """The leader's side of a secure round; main thread only.
 
     Args:
         parts: as for `Leader`, with a `SecureMember`.
@@ -64,7 +64,7 @@ class SecureLeader(Leader):
         return len(live) < self._least or super()._are_too_few(live)
 
     def _open_round(self, step: int) -> None:
-        # A late site declines, from which the deadline learns how long it has taken.
+        # A late site declines, which tells the adaptive deadline how long it has taken.
         for kind in (MASKED, DECLINE):
             self._rounds.messages.open_round(kind, step)
 
@@ -102,7 +102,7 @@ class SecureLeader(Leader):
     def _collect(
         self, round: Round, attempt: Attempt, cohort: list[int], awaited: AwaitedAnswers
     ) -> tuple[SecureAggregator, dict[int, PeerMessage]]:
-        """The sum of the vectors that have arrived for an attempt, and the messages of the others."""
+        """Sum the vectors that arrive for an attempt; returns the aggregator and the other workers' messages."""
         cards = {worker: self._cards[worker] for worker in cohort}
         aggregator = SecureAggregator(self._aggregation, self._encoding, cards, self._shared.asked_vectors())
         if self._me in cohort and self._member.masker.asked is not None:

@@ -1,8 +1,8 @@
-"""One process of a site: its card, its masks, and all that it checks before it answers. No I/O.
+"""The secure sum within one site's process: its card, its masks, and all that it checks before it answers. No I/O.
 
-A mask is the AES-256-CTR stream of a seed. The own seed is random. A pair seed is HKDF-SHA256 of the pair's X25519
-secret, its two seats, and a hash of the whole attempt, with the digest of the asked vectors that each site computes
-itself. So pair masks cancel only among sites that were told the same.
+A mask is the AES-256-CTR stream of a seed. The seed of a site's own mask is random. A pair seed is HKDF-SHA256 of the
+pair's X25519 secret, its two seats, and a hash of the whole attempt, with the digest of the asked vectors that each
+site computes itself. So pair masks cancel only among sites that received the same request.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Card(msgspec.Struct, frozen=True, array_like=True):
     """A site's signed keys, sent in its hello; each process start creates a new card.
 
     Attributes:
-        weight: of its answers in the mean.
+        weight: the weight of its answers in the mean.
         identity: its Ed25519 key, which has signed the card.
         key: the X25519 key of this process.
     """
@@ -66,7 +66,7 @@ class Attempt(msgspec.Struct, frozen=True):
 
     @property
     def tag(self) -> float:
-        """Names the attempt in the header of a vector."""
+        """The number that identifies the attempt in a message header."""
         return float(int.from_bytes(self.nonce[:6], "big"))
 
     def share_of(self, card: Card) -> float:
@@ -105,12 +105,12 @@ class Keyring:
     """The keys of one process of a site. Its X25519 key is never saved.
 
     Args:
-        weight: of this site's answers.
-        log: called with one line for the user.
+        weight: the weight of this site's answers.
+        log: called with each log message.
 
     Attributes:
-        card: this process's.
-        seats: their names, in the order of the workers.
+        card: this process's card.
+        seats: the seat names, in worker order.
         least: the minimum number of sites in a sum.
     """
 
@@ -132,7 +132,7 @@ class Keyring:
 
         Raises:
             RefusedError: the card is not signed for a seat of this study.
-            UntrustedError: the seat has another identity than the pinned one.
+            UntrustedError: the seat's identity differs from the pinned one.
         """
         if card in self._secrets:
             return
@@ -156,7 +156,7 @@ class Keyring:
         """This site's masks with each other site of a cohort. Raises as `verify`, or if the cohort is too small.
 
         Args:
-            facts: plain values; the masks of a pair cancel only if both have the same.
+            facts: plain values; the masks of a pair cancel only if both sites use the same values.
         """
         seats = [card.seat for card in cards]
         if self.card not in cards or seats != [seat for seat in self.seats if seat in seats]:
@@ -172,14 +172,15 @@ class Keyring:
         return [self._pair_mask(card, context) for card in others]
 
     def _pair_mask(self, other: Card, context: bytes) -> Mask:
-        # Without the seats, a site that shows another's key as its own would make two masks of a third cancel.
+        # Without the seats, a site that presents another site's key as its own would make two masks of a third site
+        # cancel.
         pair = json.dumps(sorted([self.card.seat, other.seat])).encode()
         seed = HKDF(SHA256(), SEED_BYTES, None, context + pair).derive(self._secrets[other])
         return Mask(seed, np.add if self.card.seat < other.seat else np.subtract)
 
 
 class Masker:
-    """A site's update, from its training until it has entered a sum."""
+    """Holds and masks a site's update, from its training until it has entered a sum."""
 
     def __init__(self, keyring: Keyring, encoding: FixedPoint):
         self._keyring, self._encoding = keyring, encoding
@@ -189,7 +190,7 @@ class Masker:
 
     @property
     def asked(self) -> bytes | None:
-        """The digest of what the held update was trained from; None without one."""
+        """The digest of the request from which the held update was trained; None if no update is held."""
         return self._held[0] if self._held else None
 
     def forget(self) -> None:
@@ -201,10 +202,10 @@ class Masker:
         self._held, self._sealed = (asked, update), None
 
     def mask(self, attempt: Attempt, told: Any, words: np.ndarray) -> np.ndarray:
-        """Write the answer to an attempt into `words`, and return that. Earlier attempts can never be opened.
+        """Write the masked update into `words`, and return `words`. Earlier attempts can no longer be opened.
 
         Args:
-            told: plain values of the round that the leader must have told all sites alike.
+            told: plain values of the round, which the leader must have sent identically to all sites.
 
         Raises:
             RefusedError, UntrustedError: as `Keyring.pair_masks`; or there is no update, or the attempt is not new.
@@ -223,7 +224,7 @@ class Masker:
         return words
 
     def open(self, attempt: Attempt) -> bytes:
-        """The seed of the own mask, for the newest attempt only; the update is then used up. Raises RefusedError."""
+        """Reveal this site's mask seed, for the newest attempt only; this consumes the update. Raises RefusedError."""
         if self._sealed is None or self._sealed[0] != attempt:
             raise RefusedError("only the attempt that this site has answered last can be opened")
         seed = self._sealed[1]

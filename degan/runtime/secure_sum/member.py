@@ -19,20 +19,20 @@ from degan.training import names
 from peers.rounds.rounds import term_of
 from peers.types import PeerMessage
 
-# The kind of a leader's call, for masked vectors or, with `is_open`, for seeds.
+# The message kind of a leader's request for masked vectors or, with `is_open`, for seeds.
 ATTEMPT = "attempt"
 # A site without a usable update in this many consecutive rounds exits, so that it does not use up the run's rounds.
 MOST_DECLINED = 3
 
 
 class SecureMember(Member):
-    """One worker as a member, from the main thread.
+    """A member's side of a secure round; main thread only.
 
     Args:
         parts: as for `Member`, with `SecureVectors`.
 
     Attributes:
-        masker: has this worker's update.
+        masker: holds this worker's update.
     """
 
     _shared: SecureVectors
@@ -47,14 +47,15 @@ class SecureMember(Member):
         self._declined = 0
 
     def train(self, asked: Vectors) -> dict[str, float]:
-        """Give `masker` an update for the vectors of this round, unless that is out of range; returns the losses.
+        """Train, and give the update to `masker` unless it is out of range; returns the losses.
 
         Raises:
             UsageError: the updates of several rounds were out of range.
         """
         step = self._driver.algorithm.t
         rehearsal = self._link.rehearsal
-        # A leader that names different rounds must not get updates with different learning rates into one sum.
+        # A leader that announces different rounds to different sites must not get updates with different learning rates
+        # into one sum.
         digest = self._shared.digest_of_request(self._driver.algorithm.lr_share)
         # The answer of a custom algorithm may depend on more than that.
         if digest == self.masker.asked and not self._link.mode.is_own:

@@ -22,7 +22,7 @@ CARD = "card"
 def keyring_of(
     settings: Experiment, worker: int, samples: int, run: Path | None, log: Callable[[str], None]
 ) -> Keyring:
-    """New keys for a worker with this many samples; `run` as for `Identities`. Raises UsageError."""
+    """Create new keys for a worker with this many samples; `run` as for `Identities`. Raises UsageError."""
     identities = Identities(settings, worker, run)
     log(f"secure sum: this site's identity is {identities.own_fingerprint}")
     weight = max(1, samples) if in_rounds(settings.mode).weighting == "size" else 1
@@ -30,7 +30,7 @@ def keyring_of(
 
 
 def peer_info_of(keyring: Keyring) -> dict[str, Any]:
-    """The card as a field of the hello."""
+    """The card as a field of the hello (a worker's rendezvous message)."""
     return {CARD: msgspec.msgpack.encode(keyring.card)}
 
 
@@ -38,7 +38,7 @@ class Sites:
     """The cards in the hellos of one worker's peers. Only the main thread calls it, except for `are_too_few`.
 
     Attributes:
-        keyring: this worker's.
+        keyring: this worker's keys.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Sites:
         self._cards: dict[tuple[int, str], Card | None] = {}
 
     def cards(self, incarnations: Mapping[int, str]) -> dict[int, Card]:
-        """The cards of these peers; one that is refused, or cannot be read now, is missing. Raises UsageError."""
+        """The cards of these peers; omits cards that are refused or cannot be read now. Raises UsageError."""
         for worker, incarnation in incarnations.items():
             if (worker, incarnation) not in self._cards:
                 self._read(worker, incarnation)

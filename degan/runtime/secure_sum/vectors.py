@@ -1,7 +1,7 @@
-"""The shared vectors under a secure sum: bitwise those of the leader, and with the networks' counters.
+"""The shared vectors under a secure sum: bitwise equal to the leader's, and with the networks' counters.
 
 The counters are integer buffers, such as BatchNorm's count of batches. In plain rounds all workers take the leader's,
-which come from its own training. Here their changes enter the sum, and the rounded mean counts.
+which come from its own training. Here their changes enter the sum, and the rounded mean is applied.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class SecureVectors(SharedVectors):
     def __init__(self, link: Link, training: Training):
         super().__init__(link, training)
         self._counts = buffer_counters(self._learner)
-        # The incarnation of the leader from which this worker has last read, and the version that it named.
+        # The incarnation of the leader from which this worker has last read, and the version that it announced.
         self._source: tuple[str, Version] | None = None
 
     def start(self, driver: Driver) -> None:
