@@ -1,6 +1,6 @@
 """CHOCO-SGD: as D-PSGD, but a worker sends only the largest differences from what its neighbours know of its model.
 
-`share` has the paper's settings: `fraction` is the share of the values that is sent, and `step_size` the paper's gamma.
+`share` has the paper's settings: `fraction` of the values are sent, and `step_size` is the paper's gamma.
 
 Invariant: an exchange leaves the mean of the live workers' models unchanged, because all neighbours of a worker hold
 the same copy of it. A neighbour that has missed a difference leaves that worker out until it has the whole model again.

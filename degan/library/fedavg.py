@@ -1,6 +1,6 @@
 """FedAvg: some workers train the shared model on their own data, and the mean of their models is the next one.
 
-Invariant: the shared model is the weighted mean of the answers to the model before it. The weights of those that
+Invariant: the shared model is the weighted mean of the answers to the model before it. The weights of the answers that
 arrived in time sum to 1, and a void round changes nothing.
 
 Source: McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", AISTATS 2017,

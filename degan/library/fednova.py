@@ -1,6 +1,6 @@
 """FedNova: updates are averaged per unit of local work, so a worker with more steps does not count more.
 
-The shared model moves by this mean, times the mean work. Where all take the same number of steps, this is FedAvg.
+The shared model moves by this mean, times the mean work. If all take the same number of steps, this is FedAvg.
 `stragglers` makes some workers take fewer.
 
 Invariant: both means are over the same answers, those that arrived in time, and a void round changes nothing.

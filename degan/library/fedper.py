@@ -1,6 +1,6 @@
 """FedPer: as FedAvg, but the last layer stays at its worker, so that each worker has a model for its own data.
 
-The experiment's `keep_local` overrides the default. With the BatchNorm layers there, this is FedBN.
+The experiment's `keep_local` overrides the default. With the BatchNorm layers in it, this is FedBN.
 
 Invariant: as in FedAvg, for the shared layers. A local tensor is never sent and never overwritten.
 

@@ -4,12 +4,12 @@ The estimate y of a step is W y + (new gradient) - (last gradient), where W y is
 `correction` is W y - (last gradient), the sum of all flows W y - y so far.
 
 Invariant: the corrections of the live workers sum to zero, so the mean of the estimates is the mean of the gradients.
-A death, a return or a lost state breaks that. Then all workers subtract their corrections of one common step, spread
-over the next steps, while the tracking rebuilds them; after that the sum is zero.
+A failure, a rejoin or a lost message breaks that. Then all workers subtract their corrections of one common step,
+spread over the next steps, while the tracking rebuilds them; after that the sum is zero.
 
 Sources: Pu and Nedic, "Distributed Stochastic Gradient Tracking Methods", Mathematical Programming 187, 2021; for more
 than one local step Liu et al., "Decentralized Gradient Tracking with Local Steps" (K-GT), Optimization Methods and
-Software, 2024. Departures: the repair; column-stochastic weights for the estimates where W is not symmetric; the steps
+Software, 2024. Departures: the repair; column-stochastic weights for the estimates if W is not symmetric; the steps
 are those of the settings' optimiser, which may be Adam.
 """
 

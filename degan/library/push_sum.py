@@ -1,4 +1,4 @@
-"""Stochastic gradient push: D-PSGD for directed graphs, on which a plain mean would favour those with many readers.
+"""Stochastic gradient push: D-PSGD for directed graphs, on which a plain mean would favour workers with many readers.
 
 A worker has a numerator x and a mass w, and its model is z = x / w. It takes the gradient at z and applies it to x.
 Then it splits x and w evenly between itself and its readers, and adds up what it receives. Here z is sent with its

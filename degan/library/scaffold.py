@@ -1,4 +1,4 @@
-"""SCAFFOLD: a worker corrects its gradients by the difference between its own mean gradient and that of all workers.
+"""SCAFFOLD: a worker corrects its gradients by the difference between its own mean gradient and all workers' mean.
 
 `control` is the mean gradient of a worker's newest merged answer, the paper's c_i.
 

@@ -1,11 +1,11 @@
-"""Cellular coevolution (Lipizzaner): each cell of a grid breeds GANs of its own and of its neighbours'.
+"""Cellular coevolution (Lipizzaner): each cell of a grid breeds new GANs from its own and its neighbours'.
 
     offer this cell's individuals, receive the neighbours'
     fitness of every generator against every discriminator -> tournament -> clone the winners
     on each batch: mutate the learning rates, a step of G, on every (`skip` + 1)-th batch a step of D
     children and parents against the same opponents, samples and latents -> replacement
 
-A generation is a step of `run`, and a cell is a worker. It follows its neighbours alone, so its bytes and connections
+A generation is a step of `run`, and a cell is a worker. It follows only its neighbours, so its bytes and connections
 do not grow with the grid. A network is sent only when it has changed.
 
 Invariants: with slack 0 a run is bitwise reproducible, also across a resume. A departed neighbour blocks no cell; its
@@ -99,13 +99,13 @@ class Cellular(OnGraph, zero_copy=True):
             of_own = fit[role][: self.population]
             of_children = np.zeros(self.population)
             if self.replacement != "comma":
-                # Against the opponents of the selection, as the parents were.
+                # Evaluate the children against the same opponents as the parents.
                 of_children = self.fitness_of({**everybody, role: children[role]}, [role], samples, latents)[role]
             after = replace(self.replacement, own[role], of_own.tolist(), children[role], of_children.tolist())
             self.gan.own = {**self.gan.own, role: after}
 
     def meet(self) -> Population:
-        """Offer this cell's individuals; returns those of its neighbours."""
+        """Offer this cell's individuals; returns its neighbours' individuals."""
         near = self.offer(**self.gan.packed())
         if self.absent == "drop":
             self.gan.guests = {}
@@ -161,7 +161,7 @@ class Cellular(OnGraph, zero_copy=True):
         return self.gan.network_of(other, rivals[other][drawn - 1]) if drawn else None
 
     def loss_of_batch(self) -> str | None:
-        """The loss of a batch; None for that of the settings."""
+        """The loss of a batch; None for the configured loss."""
         if self.mustangs == "off":
             return None
         random = self.random if self.mustangs == "batch" else self.gan.numbers("loss")

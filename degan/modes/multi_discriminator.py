@@ -22,8 +22,8 @@ Without a quorum G stays unchanged. No worker waits for another worker's discrim
 training since the newest state (`state_every`) is lost, and of the discriminators only the leader's.
 
 Source: Hardy, Le Merrer, Sericola, "MD-GAN", IPDPS 2019, algorithm 1. Departures: succession of leaders, an adaptive
-deadline and a quorum (there the server waits for all); each discriminator step has a batch of its own; the swap is a
-derangement; the optimiser state moves with a discriminator unless `swap_optimiser` is false. `own_classes` follows
+deadline and a quorum (in the paper, the server waits for all); each discriminator step has a batch of its own; the swap
+is a derangement; the optimiser state moves with a discriminator unless `swap_optimiser` is false. `own_classes` follows
 AsynDGAN (Chang et al., CVPR 2020), where each site sends the leader its labels; here it picks from a pool instead.
 """
 

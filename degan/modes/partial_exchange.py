@@ -8,7 +8,7 @@
 `exchange: parameters`
 
     gradient of step t -> Adam on it -> publish part t mod p of the weights -> wait under the SSP bound
-    -> move the part of step t - slack to the average of what all published then -> EMA of G
+    -> move the part of step t - slack to the average of what all workers published in it -> EMA of G
 
 Invariants: replicas start from the same weights; each gradient of each worker reaches each
 live peer exactly once, at most p - 1 + slack steps late (with slack null, without a bound). With one worker

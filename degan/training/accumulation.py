@@ -33,7 +33,7 @@ def accumulating(next_batch: Callable[[], Batch] | None, count: int, is_raw: boo
 
 
 def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], StepMetrics]) -> StepMetrics:
-    """Leave the mean gradient of the batches in the networks; returns the mean losses.
+    """Write the batches' mean gradient into the networks' gradient buffers; returns the mean losses.
 
     Args:
         compute: computes the gradient of one batch and returns its losses; a batch without losses is skipped.

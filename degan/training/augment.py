@@ -27,8 +27,8 @@ def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generat
 
     Args:
         images: float32 (batch, channels, height, width).
-        policies: names from the table above; with none, the images are returned unchanged.
-        random: may be on another device than the images.
+        policies: names from the table above; if empty, the images are returned unchanged.
+        random: the random generator; may be on a different device from the images.
     """
     for name in policies:
         images = _POLICIES[name](images, random)

@@ -15,7 +15,7 @@ from degan.training.task_learner import TaskLearner
 
 
 def on_cpu(settings: Experiment, source: Source) -> GradientLearner:
-    """The first worker's learner on the CPU, to inspect its sizes. Raises SettingsError: as `build`."""
+    """Build the first worker's learner on the CPU, to inspect its sizes. Raises SettingsError: as `build`."""
     return of_source(settings, source, 0, torch.device("cpu"))
 
 
@@ -40,7 +40,7 @@ def build(
     log: Callable[[str], None] = lambda line: None,
     class_names: Sequence[str] = (),
 ) -> GradientLearner:
-    """A GAN pair or the learner of a task, with the common initial weights of all workers.
+    """Build a GAN pair or a task's learner; the initial weights are the same on all workers.
 
     Args:
         settings: the experiment.

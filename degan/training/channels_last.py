@@ -21,7 +21,7 @@ class ChannelsLast:
     """The channels-last weights of some networks; falsy if there are none.
 
     Args:
-        networks: on their device, before their parameters become views of a vector.
+        networks: the networks, already on their device, before their parameters become views of a vector.
     """
 
     def __init__(self, networks: Iterable[nn.Module]):
@@ -47,7 +47,7 @@ class ChannelsLast:
             yield
         finally:
             for parameter, (values, view) in views.items():
-                # `Flat` refuses another shape.
+                # If the shape has changed, `Flat` raises an error later.
                 if parameter.shape == values.shape:
                     found, parameter.grad = parameter.grad, None
                     parameter.data = values.copy_(parameter.data)

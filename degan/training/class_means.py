@@ -5,8 +5,8 @@
 | a single image could be recovered from | countermeasure |
 | --- | --- |
 | the mean of one patient's slices, or of copies | a class needs `LEAST_PATIENTS`, who all weigh the same |
-| the difference of two messages or checkpoints | a mean is of the shard, not of a batch, and never changes in a run |
-| a resume with more data | the checkpoint has the means, and only a class without one gets one |
+| the difference of two messages or checkpoints | a mean covers the shard, not a batch, and is fixed for a run |
+| a resume with more data | the checkpoint has the means, and only missing means are computed |
 | two runs or sites whose data differs by an image | the noise, which in their difference is larger than that image |
 
 The noise is seeded by the images themselves. So only their holder can compute it, a run is reproducible, and repeating
@@ -28,7 +28,7 @@ from degan.data.shard import Shard
 LEAST_PATIENTS = 10
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
 NOISE = 1.0
-# The most images of a class that are read, and the batch size for reading them.
+# The maximum number of images read per class, and the batch size for reading them.
 ESTIMATED_ON, READ_AT_ONCE = 512, 64
 # Checkpoint keys.
 IMAGES, IS_KNOWN = "class_means.images", "class_means.is_known"
@@ -39,7 +39,7 @@ class ClassMeans(NamedTuple):
 
     Attributes:
         images: float32 (classes, channels, height, width); zeros for a class without a mean.
-        is_known: whether a class has one, bool (classes,).
+        is_known: whether each class has a mean, bool (classes,).
     """
 
     images: torch.Tensor
@@ -47,7 +47,7 @@ class ClassMeans(NamedTuple):
 
     @classmethod
     def of(cls, shard: Shard, like: torch.Tensor) -> ClassMeans:
-        """The means of a shard, with the shape and on the device of `like`."""
+        """Compute the means of a shard, with the shape and on the device of `like`."""
         images, is_known = torch.zeros(like.shape), torch.zeros(len(like), dtype=torch.bool)
         labels, groups = shard.labels, shard.groups
         for label in np.unique(labels).tolist():
@@ -71,25 +71,25 @@ class ClassMeans(NamedTuple):
 
 
 def _chosen(numbers: np.ndarray, groups: np.ndarray) -> np.ndarray:
-    """At most `ESTIMATED_ON` of these images, of as many patients as possible."""
+    """Choose at most `ESTIMATED_ON` of these images, from as many patients as possible."""
     numbers = numbers[np.argsort(groups[numbers], kind="stable")]
     patients = np.split(numbers, np.flatnonzero(np.diff(groups[numbers])) + 1)
     patients = patients[:: -(-len(patients) // ESTIMATED_ON)]
     each = ESTIMATED_ON // len(patients)
-    # From the centres of equal intervals: the first slice of a volume is not typical of it.
+    # Sample the centres of equal intervals: the first slice of a volume is not typical of it.
     strides = [-(-len(own) // each) for own in patients]
     return np.concatenate([own[stride // 2 :: stride] for own, stride in zip(patients, strides, strict=True)])
 
 
 def _read(shard: Shard, numbers: np.ndarray, size: tuple[int, int]) -> torch.Tensor:
-    """These images of the shard at a lower resolution, (images, channels, *size)."""
+    """Read these images of the shard at a lower resolution, (images, channels, *size)."""
     count = batch_size_for(READ_AT_ONCE, shard.source.sample_shape)
     pieces = np.split(numbers, range(count, len(numbers), count))
     return torch.cat([F.adaptive_avg_pool2d(shard.take(piece).samples.cpu(), size) for piece in pieces])
 
 
 def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | None:
-    """The mean over the patients of these images, with noise; None where the patients are too few."""
+    """The mean over the patients of these images, with noise; None if there are too few patients."""
     # Rounded, so that another CPU computes the same digests; the offset avoids the ties of a mean of grey levels.
     levels = (images * 127.5 + 127.53).round().to(torch.int16).numpy()
     distinct = {sha256_of([level]): number for number, level in enumerate(levels)}

@@ -1,7 +1,7 @@
 """Finds the per-class weights of a network, so that a warm start and other sites can match classes by name.
 
 Nothing is inferred from a layer's name. A classifier's head is the layer whose rows, when permuted, permute the logits
-alike. A conditional GAN's class axes are those that grow when the pair is built for one more class.
+in the same way. A conditional GAN's class axes are those that grow when the pair is built for one more class.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from degan.training.random_generators import seeded
 from degan.training.task import has_classes
 from degan.utils.seeds import libraries_seeded
 
-# By NETWORK.TENSOR, the axes that have one entry for each class.
+# The axes that have one entry per class, by NETWORK.TENSOR.
 Axes = dict[str, tuple[int, ...]]
 
 
 def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | None]:
-    """For each class its label among the earlier classes, None for a new one; letter case only breaks ties."""
+    """Map each class to its earlier label, or None if it is new. Ignores letter case unless that is ambiguous."""
     folded = [name.casefold() for name in before]
 
     def label_of(name: str) -> int | None:
@@ -49,8 +49,8 @@ def earlier_labels(before: Sequence[str], names: Sequence[str]) -> list[int | No
 def shared_classes(learner: GradientLearner, settings: Experiment, source: Source) -> tuple[str, ...]:
     """The classes on which sites with their own data must agree.
 
-    Those that a raw dataset lists count too, unless each site keeps its own last layer, or other labels give the same
-    gradient, as for an autoencoder.
+    The class names that a raw dataset lists count too, unless each site keeps its own last layer, or the labels do not
+    affect the gradient, as for an autoencoder.
     """
     names, networks = source.class_names, learner.trained_modules
     if not isinstance(settings.data.split, Own) or settings.workers == 1 or not names or names == source.classes:
@@ -73,7 +73,7 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
     key = raw_labels.key_of(items[0], settings.data.label_column)
     labels = [raw_labels.label_at(item, key) for item in items]
     if not all(isinstance(label, int) for label in labels):
-        # A name means the same at every site, and a mask's numbers do not.
+        # A class name means the same at every site; the numbers in a mask do not.
         return key is not None
 
     count = max(len(source.class_names), 2)
@@ -95,7 +95,7 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
 
 
 def class_axes(learner: GradientLearner, settings: Experiment) -> Axes | None:
-    """The class axes of the trained networks; None where custom code hides them."""
+    """The class axes of the trained networks; None if custom code hides them."""
     networks = learner.trained_modules
     with seeded(0, learner.device):
         if settings.classifier is None:
@@ -134,7 +134,7 @@ def _of_pair(settings: Experiment, networks: dict[str, nn.Module], shape: tuple[
 
 @torch.no_grad()
 def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | None:
-    """The tensors of the last layers, as few as possible, whose rows are the classes."""
+    """Find the smallest set of final layers whose tensors have one row per class."""
     tensors = {
         name: tensor
         for name, tensor in network.state_dict().items()
@@ -148,7 +148,7 @@ def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | 
     candidates = [sum(layers[:count], []) for count in range(1, len(layers) + 1)] + layers[1:]
 
     kept = {name: tensor.clone() for name, tensor in tensors.items()}
-    # Random values, because a head may start at zero. A vector may be a variance.
+    # Random values, because a head may start at zero. Vectors are positive, because they may be variances.
     drawn = {
         name: torch.rand_like(one) if one.dim() == 1 else torch.randn_like(one) / math.sqrt(one[0].numel())
         for name, one in tensors.items()

@@ -36,7 +36,7 @@ def codec_for(name: str, sizes: Mapping[str, int]) -> Codec:
 
 
 def as_tensor(array: np.ndarray) -> torch.Tensor:
-    """The same memory as a tensor; uint16 stands for bfloat16, which numpy lacks."""
+    """View an array as a tensor; uint16 stands for bfloat16, which numpy lacks."""
     if not array.flags.writeable:
         # torch has no read-only tensors, and warns. Nothing here writes to this memory.
         array = np.asarray(_Writeable(array))

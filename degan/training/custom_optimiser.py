@@ -1,11 +1,11 @@
 """The user's `torch.optim` optimiser behind the interface of the built-in ones.
 
-It steps the network's own parameters, which are views of the learner's vector. Its state has two forms:
+It steps the network's own parameters, which are views of the learner's vector. Its state is exported in two forms:
 
 * for a checkpoint, exactly: tensors, and a JSON tree of all else (`saved`, `restore`), so that nothing is pickled;
 * for a peer, such as a worker that joins: one float32 vector of the shared parameters' state (`read`, `write`). A trial
-  step shows its layout. An optimiser with a closure has a history that grows, and no such vector. Neither does one that
-  cannot take the trial step, because it reads what a backward pass leaves, such as per-sample gradients.
+  step reveals its layout. An optimiser with a closure has a growing history, and no such vector. Nor has one that
+  cannot take the trial step because it reads the results of a backward pass, such as per-sample gradients.
 
 With a scheduler both forms also have the number of steps taken.
 """
@@ -55,20 +55,21 @@ class _StateField(NamedTuple):
 
 
 class CustomOptimiser(Descent):
-    """The optimiser of the user's function, for the shared and the local parameters of a network.
+    """The optimiser that the user's function returns, for the shared and the local parameters of a network.
 
     Args:
-        make: takes the trainable parameters, or the model if its parameter is called so; and `lr` if it requires that.
+        make: takes the trainable parameters, or the model if its first parameter is named like one; also `lr` if
+            required.
         flat: the network.
-        rate: `optimiser.lr`. The learning rates of the groups are scaled by `self.rate` over this.
-        backward: computes the gradient of the newest batch again, and gives the loss first; for L-BFGS.
+        rate: `optimiser.lr`. The learning rates of the groups are scaled by `self.rate / rate`.
+        backward: computes the gradient of the newest batch again, and returns the metrics, the loss first; for L-BFGS.
         before: an earlier optimiser of the same function and network, to avoid another trial step. Its schedule
             continues.
 
     Attributes:
         needs_closure: whether a step computes more gradients of its own.
         needs_backward: whether a step fails without a backward pass before it.
-        taken, epoch_steps: the steps so far, and those of one epoch; the clock of the schedulers.
+        taken, epoch_steps: the steps so far, and the steps per epoch; the clock of the schedulers.
 
     Raises:
         UsageError: the function fails, or does not return an optimiser of this network.
@@ -189,7 +190,7 @@ class CustomOptimiser(Descent):
 
     @contextlib.contextmanager
     def _gradients(self) -> Iterator[None]:
-        """The gradients as the optimiser needs them; local parameters have none after their one step."""
+        """Present the gradients as the optimiser needs them; local parameters have none once they have stepped."""
         hidden = [] if self._flat.has_gradient else self._local
         sparse = self._parameters + self._local if self._is_sparse else []
         # An optimiser that computes its own gradients replaces the views with them.
@@ -206,7 +207,7 @@ class CustomOptimiser(Descent):
                 parameter.grad = gradient
 
     def _closure(self) -> Callable[[], torch.Tensor]:
-        """The loss on the newest batch. An algorithm's gradient correction is kept, as a linear term."""
+        """A closure for the loss on the newest batch. It keeps an algorithm's gradient correction, as a linear term."""
         flat = self._flat
         given, start = flat.gradient.clone(), flat.values.data.clone()
         added: torch.Tensor | None = None
@@ -269,7 +270,7 @@ class CustomOptimiser(Descent):
             raise user_code.refusal("optimiser", self._make, f"cannot be saved: its state {error}") from None
 
     def restore(self, tensors: dict[str, torch.Tensor]) -> None:
-        """The inverse of `saved`; the learning rates stay those of the function. Raises ValueError, KeyError."""
+        """The inverse of `saved`; keeps the user's learning rates. Raises ValueError, KeyError."""
         state = state_tree.unflatten(tensors)
         kind = state.pop("kind")
         rates = [group.get(RATE) for group in self._inner.param_groups]
@@ -283,7 +284,7 @@ class CustomOptimiser(Descent):
 
 
 def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> ConfiguredOptimiser:
-    """A new optimiser from the user's function. Raises UsageError."""
+    """Create an optimiser with the user's function. Raises UsageError."""
     fix = "write def optimiser(parameters): return torch.optim.AdamW(parameters)"
     if isinstance(make, torch.optim.Optimizer):
         raise UsageError(f"your optimiser is an instance, which cannot hold the workers' parameters; {fix}")
@@ -304,7 +305,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
         user_code.warn(
             "degan does not step the scheduler in your optimiser; set optimiser.schedule and warm_up instead"
         )
-        # It has set the rate of its first step, which is 0 in a warm-up.
+        # The scheduler has already set the rate of its first step, which is 0 in a warm-up.
         for group in found.param_groups:
             group[RATE] = group.get("max_lr", group.get("initial_lr", group[RATE]))
     stepped = {one for group in found.param_groups for one in group["params"]}

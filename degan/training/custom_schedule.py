@@ -1,6 +1,6 @@
 """The schedulers of a Lightning module as a function of the number of steps taken.
 
-They act on a second optimiser, which takes no step. So their whole state is that number: a checkpoint or a joining
+They act on a second optimiser, which never steps. So their whole state is the step count: a checkpoint or a joining
 worker needs nothing else, and neither a reset of the optimiser nor `optimiser.schedule` disturbs them.
 """
 

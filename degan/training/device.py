@@ -20,12 +20,13 @@ def accelerators() -> list[torch.device]:
 
 
 def pick_device(name: str, place: int = 0) -> torch.device:
-    """The device of a setting; `auto` is a CUDA GPU if there is one, else the CPU.
+    """Resolve a `device` setting; `auto` is a CUDA GPU if there is one, else the CPU.
 
-    Other accelerators lack operations that the CPU has, such as those in float64, so the user has to name them.
+    Other accelerators lack operations that the CPU has, such as those in float64, so the user must select them
+    explicitly.
 
     Args:
-        place: of the worker among those of this host. GPUs are assigned round-robin unless the setting has an index.
+        place: the worker's index on this host. GPUs are assigned round-robin unless the setting has an index.
 
     Raises:
         UsageError: the device does not exist.
@@ -49,10 +50,10 @@ def _missing(name: str, key: str) -> str:
 
 
 def for_command(option: str | None, of_run: str = "auto") -> torch.device:
-    """The device of a command that uses a trained model: that of `--device`, else the run's if available, else auto.
+    """Pick the device for a command that uses a trained model: `--device`, else the run's if available, else auto.
 
     Raises:
-        UsageError: the device of the option does not exist.
+        UsageError: the device given with `--device` does not exist.
     """
     try:
         device = pick_device(option or of_run)

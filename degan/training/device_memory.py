@@ -28,7 +28,7 @@ Result = TypeVar("Result")
 
 
 def cause_of(error: BaseException) -> str:
-    """The beginning of torch's message, if a device has run out of memory, also within user code; else ""."""
+    """The start of torch's message if the error is a device running out of memory, even in user code; else ""."""
     if isinstance(error, DeviceMemoryError):
         return ""
     found = error.__context__ if isinstance(error, UsageError) else error

@@ -1,4 +1,4 @@
-"""A vector on an accelerator, as the exchange of `peers` reads and changes it."""
+"""A vector on an accelerator, with the interface through which `peers` reads and modifies it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class DeviceVector:
 
     Args:
         values: float32 (size,); changed in place.
-        bound: no value is larger in magnitude. Updates maintain the bound, so that checking it needs no
+        bound: an upper bound on the values' magnitude. Updates maintain the bound, so that checking it needs no
             synchronisation. None to not track it.
     """
 

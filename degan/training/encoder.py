@@ -2,8 +2,8 @@
 
     image -> as many of its lowest DCT frequencies as a latent has values -> plus noise -> whitened by class
 
-The generator is asked to draw the image from this latent. That ties every training image to a region of the latent
-space, so no class can collapse, and colour and size are right long before the discriminator would enforce them.
+The generator is trained to reconstruct the image from this latent. That ties every training image to a region of the
+latent space, so no class can collapse, and colour and size are right long before the discriminator would enforce them.
 
 Invariant: over the images of a class and the noise, the latents have mean 0 and covariance I, like those that are
 drawn later. The basis is fixed and the whitening symmetric (ZCA), so sites that hold the same class encode it alike
@@ -27,7 +27,7 @@ from degan.models.colour import with_strong_chroma
 
 # The number of images that estimate a class's mean and covariance, and the batch size for reading them.
 ESTIMATED_ON, READ_AT_ONCE = 512, 64
-# The noise, as a share of the mean standard deviation within a class; and its floor, for classes of one image.
+# The noise, as a fraction of the mean standard deviation within a class; and its minimum, for classes of one image.
 NOISE, LEAST_NOISE = 0.3, 1e-3
 # The cost of a squared frequency in a colour channel, relative to brightness.
 CHROMA_COST = 5
@@ -39,7 +39,7 @@ class Encoder:
     Args:
         shard: the worker's training images.
         sample_shape: (channels, height, width).
-        classes: of a conditional pair; 1 for an unconditional one.
+        classes: the number of classes of a conditional GAN; 1 for an unconditional GAN.
     """
 
     def __init__(self, shard: Shard, sample_shape: tuple[int, ...], latent: int, classes: int, device: torch.device):

@@ -15,7 +15,7 @@ looked up by its name, in the module as it is now. Invariants:
 | a running statistic: a buffer of floats that is saved | is read by `statistics` and written by `load_statistics` |
 | any other: a frozen parameter, integers, infinities | stays at this worker; `others` lists it |
 
-A module that does not allow this is refused, with the name of the tensor.
+A module that breaks these invariants is refused with an error that names the tensor.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ class _ParameterSlot:
     """A slot of a module that holds a trained parameter.
 
     Attributes:
-        owner, key: the parameters of a submodule by name, and the name there.
+        owner, key: the submodule's `_parameters` dict, and the parameter's key in it.
         parameter: the parameter that was last seen there.
-        values, gradient: its parts of the vectors.
+        values, gradient: the parameter's slices of the flat tensors.
     """
 
     name: str
@@ -70,16 +70,16 @@ class Group:
     """Some tensors of a module: the parameters as views of one vector, and the running statistics.
 
     Args:
-        module: its parameters are replaced in place; move the module to its device before.
-        parameters: the trained ones of this group.
+        module: its parameters are replaced in place; move the module to its device first.
+        parameters: the trainable parameters of this group.
         statistics: the names of the buffers of this group.
         values, gradient: float32 (parameters,) memory to use, for several modules in one vector; allocated if omitted.
 
     Attributes:
         values: float32 (parameters,), a leaf whose `.grad` collects the module's gradients.
         gradient: float32 (parameters,), that `.grad`.
-        shapes: of the parameters, in module order.
-        places: of the parameters; a tied one has several places, and one part of the vectors.
+        shapes: the parameters' shapes, in module order.
+        places: the module slots that hold the parameters; a tied parameter has several, which share one slice.
     """
 
     def __init__(
@@ -164,7 +164,7 @@ class Flat(Group):
 
     Args:
         module, values, gradient: as in `Group`.
-        name: of the module, for messages.
+        name: the module's name, for messages.
         local: the names of the tensors that stay at this worker.
 
     Attributes:
@@ -230,7 +230,7 @@ class Flat(Group):
         """Refuse a module whose saved tensors have changed since the start: they could not be loaded or averaged.
 
         Raises:
-            UsageError: names a tensor that is new, gone, or of another shape.
+            UsageError: names a tensor that was added, removed or reshaped.
         """
         now = self._saved_shapes()
         for path in sorted(now.keys() | self._saved.keys()):
@@ -276,7 +276,7 @@ class Flat(Group):
         """Lend the module to user code. Only changes to the weights persist, and with them changes to the buffers.
 
         Raises:
-            UsageError: a tensor is gone, or has another shape.
+            UsageError: a tensor was removed or reshaped.
         """
         self._cut()
         guarded = self.untrained() if self.guards_frozen else dict(self.module.named_buffers())
@@ -295,10 +295,10 @@ class Flat(Group):
         return torch.cat([self.values.data, self.local.values.data])
 
     def take_back(self) -> None:
-        """Make views of all parameters again, after user code has run.
+        """Turn all parameters back into views of the flat tensor, after user code has run.
 
         Raises:
-            UsageError: a parameter is gone, or has another shape.
+            UsageError: a parameter was removed or reshaped.
         """
         for place in self._places:
             # A ScriptModule's mapping has no `get`.
@@ -332,7 +332,7 @@ class Flat(Group):
         return self.gradient, self.local.gradient
 
     def take_gradient_back(self) -> None:
-        """Make views of all gradients again, after user code that may have called `zero_grad` and `backward`."""
+        """Turn all gradients back into views, after user code that may have called `zero_grad` and `backward`."""
         for place in self._places:
             found = place.parameter.grad
             if found is None or found.is_sparse or found.data_ptr() != place.gradient.data_ptr():
@@ -374,7 +374,7 @@ class Flat(Group):
 
 
 def count(module: nn.Module, but: Collection[str] = ()) -> int:
-    """Number of trainable parameters, without those of these names."""
+    """Number of trainable parameters, excluding the names in `but`."""
     return sum(one.numel() for path, one in module.named_parameters() if one.requires_grad and path not in but)
 
 
@@ -409,7 +409,7 @@ def to_numpy(values: torch.Tensor | np.ndarray) -> np.ndarray:
 
 
 def _text(value: object) -> str:
-    """A shape or a type for a message."""
+    """Format a shape or a dtype for a message."""
     if isinstance(value, tuple):
         return " x ".join(map(str, value)) or "a single number"
     return "not there" if value is None else str(value).removeprefix("torch.")

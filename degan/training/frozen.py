@@ -1,9 +1,9 @@
 """The frozen parameters of a network: never sent, left out of checkpoints, and compared by digest.
 
-A checkpoint has those that have changed since the start, such as a teacher that the loss updates. The others come from
-the user's function `model` again. A module that was given as an object may have no such source, so a worker saves its
-frozen parameters once, beside its checkpoints; so does a classifier's worker, because a classifier's run must be
-self-contained.
+A checkpoint includes only the frozen parameters that have changed since the start, such as a teacher that the loss
+updates. The others are rebuilt by the user's function `model`. A module that was passed as an object may not be
+rebuildable, so a worker saves its frozen parameters once, beside its checkpoints. A classifier's worker does so too,
+because a classifier's run must be self-contained.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class Frozen:
         return list(self._checksums)
 
     def unchanged(self) -> dict[str, torch.Tensor]:
-        """Those of `frozen_in` that still have their initial values."""
+        """The frozen parameters that still have their initial values."""
         now = frozen_in(self._network)
         return {name: one for name, one in now.items() if self._checksums.get(name) == _checksum(one)}
 
     def digest(self, names: Iterable[str]) -> str:
-        """As `digest_of`, of the initial values of these parameters."""
+        """As `digest_of`, for the initial values of these parameters."""
         return _digest({name: self._checksums[name] for name in names})
 
 

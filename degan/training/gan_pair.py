@@ -53,7 +53,7 @@ class GanPair(GradientLearner):
         sample_shape: (channels, height, width) or (2,).
         worker: this worker's number; seeds the latents.
         device: the device of the computations.
-        classes: of the data; used only by a conditional pair.
+        classes: the number of classes in the data; used only by a conditional pair.
     """
 
     losses = ("d_loss", "g_loss")
@@ -95,7 +95,7 @@ class GanPair(GradientLearner):
         self._encoder: Encoder | None = None
         self._means: ClassMeans | None = None
         self._batches = 0
-        # Between the sections of an accumulated step: its batches, and the state of the latents before them.
+        # Kept between the sections of an accumulated step: its batches, and the latents' RNG state before them.
         self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
         self._mixture: ClassMixture | None = None
         # The network that generates samples, and the tensors of the EMA from which it was made.
@@ -174,7 +174,7 @@ class GanPair(GradientLearner):
         return self._batches >= self.settings.regularisation.warm_start
 
     def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> StepMetrics:
-        """The gradients of these networks before clipping; without a batch on the fakes of the pass before."""
+        """Compute these networks' unclipped gradients; without a batch, reuse the previous pass's fakes."""
         found = {}
         if batch is not None:
             real = batch.samples.to(self.device, non_blocking=True)
@@ -201,7 +201,7 @@ class GanPair(GradientLearner):
         return found
 
     def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
-        """The mean gradients of several batches. The graphs of all their fakes would not fit, so none is kept."""
+        """Compute the mean gradients over several batches. No autograd graph is kept: all would not fit in memory."""
         flats = [self._trained[name] for name in networks]
         has_generator = GENERATOR in networks
         if has_generator:
@@ -221,7 +221,7 @@ class GanPair(GradientLearner):
         return self._accumulated([GENERATOR], pieces)
 
     def _generate_like(self, real: torch.Tensor) -> torch.Tensor:
-        """Fakes of the classes of a real batch; with `regularisation.reconstruction` from the latents of its images."""
+        """Generate fakes with a real batch's classes; with `regularisation.reconstruction`, from its encoded images."""
         latents = self.draw(len(real))
         weight = self.settings.regularisation.reconstruction
         if not weight:
@@ -234,9 +234,10 @@ class GanPair(GradientLearner):
         return fake
 
     def _projected(self, real: torch.Tensor, fake: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """The frozen features of both, so that one pass serves the updates of both networks.
+        """Map reals and fakes to frozen features, so that one pass serves the updates of both networks.
 
-        The images stay where there are no such features, and where a penalty needs the gradient at the pixels.
+        The images are returned unchanged if the discriminator has no such features, or if a penalty needs the gradient
+        at the pixels.
         """
         regularisation, heads = self.settings.regularisation, self._heads
         if heads is None or regularisation.r1_gamma or self.settings.loss == "wasserstein_gp":
@@ -263,7 +264,7 @@ class GanPair(GradientLearner):
         return torch.randn(count, self.latent, generator=self._latents).to(self.device, non_blocking=True)
 
     def labels_of(self, batch: Batch) -> torch.Tensor | None:
-        """The labels on the device, where the pair is conditional."""
+        """The labels on the device, or None if the pair is unconditional."""
         return batch.labels.to(self.device, non_blocking=True) if self.settings.conditional else None
 
     @device_memory.in_training
@@ -277,7 +278,7 @@ class GanPair(GradientLearner):
         """Put D's gradient into `discriminator.gradient`; returns the loss, a scalar.
 
         Args:
-            name: of the loss; None for that of the settings.
+            name: the name of the loss; None for the configured loss.
             labels: the classes of the reals and of the fakes; None for round-robin classes, or for an unconditional
                 pair.
         """
@@ -387,7 +388,7 @@ class GanPair(GradientLearner):
         """The EMA generator's samples, (n, *sample_shape) in [-1, 1], for latents (n, latent).
 
         Args:
-            labels: of a conditional generator, int64 (n,); None for round-robin classes.
+            labels: the classes for a conditional generator, int64 (n,); None for round-robin classes.
         """
         if labels is None and self.settings.conditional:
             labels = in_turns_of(256, len(latents), self.drawn_classes)
@@ -398,7 +399,7 @@ class GanPair(GradientLearner):
             return in_passes(drawer, latents.to(self.device), labels, size).cpu()
 
     def _drawer(self) -> Callable[..., torch.Tensor]:
-        """The network that generates samples: the EMA or the mixture, with class statistics where the run has them."""
+        """The network that generates samples: the EMA or the mixture, with class statistics if the run has them."""
         if self._mixture is None and not self.settings.tracks_classes:
             return self.ema
         # An evaluation samples several times, and a calibration takes a pass for each class.
@@ -444,5 +445,5 @@ class GanPair(GradientLearner):
         if mixing.numel() == self._mixing.get_state().numel():
             self._mixing.set_state(mixing)
         else:
-            # Earlier versions kept the generator of a GPU, which is a seed and an offset.
+            # Earlier versions saved the state of a GPU generator, which is a seed and an offset.
             self._mixing.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))

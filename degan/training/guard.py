@@ -1,10 +1,10 @@
-"""The non-finite guard: a step is skipped where its gradient is not finite, or too large for the optimiser to square.
+"""The non-finite guard: a step is skipped if its gradient is not finite, or too large for the optimiser to square.
 
 So a non-finite value is never applied or sent. A usable gradient cannot produce non-finite weights: Adam's step is
 bounded by the learning rate, and SGD's by 1e19 times the learning rate. A forward pass updates BatchNorm's running
 statistics before the gradient is known; with a skipped step the guard restores the statistics.
 
-On an accelerator a step waits once, for the losses and all that the guard needs.
+On an accelerator a step synchronises only once, to fetch the losses and everything that the guard needs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class NonFiniteGuard:
 
     Args:
         learner: its running statistics are read, and restored after an unusable update.
-        log: writes one line to the log.
+        log: called with each log message.
 
     Attributes:
         counts: the number of skipped updates by reason, for `dropped` in stats.jsonl.
@@ -50,7 +50,7 @@ class NonFiniteGuard:
         self._was_zeroed: list[torch.Tensor] = []
 
     def dropped(self, others: Mapping[str, int]) -> dict[str, int]:
-        """`dropped` of stats.jsonl: the given counts of dropped messages, plus this guard's."""
+        """The `dropped` field of stats.jsonl: the given counts of dropped messages, plus this guard's."""
         return dict(Counter(others) + self.counts)
 
     def gradients(
@@ -77,7 +77,7 @@ class NonFiniteGuard:
         return gradient, losses, is_fine
 
     def _copied(self, gradient: torch.Tensor, losses: dict[str, torch.Tensor]) -> tuple[dict[str, float], bool]:
-        """The losses of a step on a GPU, and whether its gradient and the statistics are usable; all in one copy."""
+        """Fetch a GPU step's losses, and whether its gradient and statistics are usable, in a single transfer."""
         largest = _largest(gradient)
         is_fine = (largest < LARGEST) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
         for local in self._learner.local_gradients():
@@ -91,7 +91,7 @@ class NonFiniteGuard:
         return dict(zip(losses, found[2:], strict=False)), bool(found[0])
 
     def zero_unless_usable(self, gradient: torch.Tensor) -> torch.Tensor:
-        """A gradient on an accelerator, or zeros where it is not usable; skipping the step would take a second wait."""
+        """Zero an unusable gradient on an accelerator; skipping the step would need a second synchronisation."""
         is_unusable = ~(_largest(gradient) < LARGEST)
         self._was_zeroed.append(is_unusable)
         return gradient.masked_fill(is_unusable, 0)
@@ -104,7 +104,7 @@ class NonFiniteGuard:
         return False
 
     def allows(self, gradient: np.ndarray, is_sound: bool = True) -> bool:
-        """Whether this worker's gradient, float32 of any shape, is usable; otherwise counted and logged.
+        """Whether this worker's gradient, float32 of any shape, is usable; if not, it is counted and logged.
 
         Args:
             is_sound: the result of `is_sound` after the pass that made the gradient.
@@ -132,7 +132,7 @@ class NonFiniteGuard:
         return False
 
     def allows_together(self, gradient: np.ndarray | torch.Tensor) -> bool:
-        """Whether the result of an exchange may be applied; otherwise counted."""
+        """Whether the result of an exchange may be applied; if not, it is counted."""
         if is_usable(gradient) if isinstance(gradient, np.ndarray) else _largest(gradient) < LARGEST:
             return True
         self.counts["not_finite"] += 1

@@ -1,7 +1,7 @@
 """`init_from`: a new run starts with the weights of an earlier one, and with a new optimiser.
 
 All workers take the shared tensors from one checkpoint, so they start identically. Local tensors come from the earlier
-worker of the same number. A tensor of another shape keeps its new random values.
+worker of the same number. A tensor whose shape differs keeps its new random values.
 
 Classes are matched by name: each keeps its weights whatever its earlier label was, and a new class starts with random
 ones.
@@ -32,13 +32,13 @@ from degan.training.protocol import State
 
 
 def load(learner: GradientLearner, settings: Experiment, worker: int, class_names: Sequence[str] = ()) -> str:
-    """Load `settings.init_from` into a new learner; returns a line for the log.
+    """Load `settings.init_from` into a new learner; returns a log message.
 
     Args:
-        class_names: of the data, in label order; empty where they are unknown.
+        class_names: the data's class names, in label order; empty if they are unknown.
 
     Raises:
-        UsageError: there are no weights, most of a network's do not fit, or its classes cannot be matched.
+        UsageError: there are no weights, most of a network's weights do not fit, or its classes cannot be matched.
     """
     assert settings.init_from is not None
     file, own = locate(settings.init_from), locate(settings.init_from, worker)
@@ -78,7 +78,7 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
 
 
 def _by_name(learner: GradientLearner, settings: Experiment, file: Path, names: Sequence[str]) -> tuple[State, str]:
-    """The tensors of a file for classes of these names, and a clause on what has changed. Raises UsageError."""
+    """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
     saved = _read(file, first)
     before = named_classes.of_weights(file)
@@ -117,7 +117,7 @@ def _check_by_position(
     names: Sequence[str],
     labels: Sequence[int | None],
 ) -> None:
-    """Warn where each label keeps its weights under another name. Raises UsageError: a class has another label now."""
+    """Warn if classes matched by position inherit other classes' weights. Raises UsageError: a label has changed."""
     has_new_head = any(key in saved and saved[key].shape != one.shape for key, one in present.items())
     was_unconditional = settings.conditional and any(key.startswith(GENERATOR) for key in present.keys() - saved.keys())
     if was_unconditional or (has_new_head and len(before) != len(names)):
@@ -149,7 +149,7 @@ def digest(learner: GradientLearner) -> str:
 
 
 def _read(file: Path, first: str) -> State:
-    """The tensors of a file as NETWORK.TENSOR; those of an exported network belong to `first`. Raises UsageError."""
+    """Read a file's tensors as NETWORK.TENSOR; an exported network is assigned to `first`. Raises UsageError."""
     try:
         tensors = load_file(file)
         for frozen in frozen_files(file):

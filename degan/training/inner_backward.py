@@ -29,7 +29,8 @@ class _InnerPass(NamedTuple):
     Attributes:
         root: the scalar that was differentiated; None for any other argument.
         gradient, inputs: the call's `grad_tensors` and `inputs`.
-        is_first: whether the model had no gradient before the call; a tensor, so that recording it does not wait.
+        is_first: whether the model had no gradient before the call; a tensor, so that recording it does not
+            synchronise.
     """
 
     root: torch.Tensor | None
@@ -43,7 +44,7 @@ def counted_once(loss: Loss, given: Callable[..., Any]) -> Loss:
     """Wrap a loss so that the model keeps no gradient of a value that the returned loss contains.
 
     Args:
-        given: the user's function, which errors name.
+        given: the user's function, for error messages.
     """
 
     def wrapped(model: nn.Module, batch: Any) -> torch.Tensor:
@@ -108,7 +109,7 @@ def _contained(passes: list[_InnerPass], value: torch.Tensor) -> list[_InnerPass
 
 
 def _undo(model: nn.Module, passes: list[_InnerPass], repeated: list[_InnerPass]) -> None:
-    """Remove the gradients of the repeated passes, and keep those of the others."""
+    """Remove the gradients of the repeated passes, and keep the other passes' gradients."""
     if len(repeated) < len(passes) and _has_gradient(model):
         # The loss may have discarded earlier passes with `zero_grad`.
         passes = passes[max(index for index, one in enumerate(passes) if one.is_first) :]

@@ -2,8 +2,8 @@
 
 A pattern is matched against the names in a checkpoint, `NETWORK.TENSOR`, with shell wildcards. It also matches
 everything below a name, so `discriminator` is that whole network and `classifier.head` one layer. The network of any
-task is `classifier` or `model`. `last_layer` stands for the last layer with trained parameters: that of the task's
-network, or of a GAN's discriminator.
+task is `classifier` or `model`. `last_layer` stands for the last layer with trained parameters in the task's network,
+or in a GAN's discriminator.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def local_tensors(patterns: Sequence[str], networks: Mapping[str, nn.Module]) ->
 
 
 def check(settings: Experiment, networks: Mapping[str, nn.Module]) -> None:
-    """Refuse patterns that match nothing, or that keep what the mode has to send. Raises SettingsError."""
+    """Refuse patterns that match nothing, or that match tensors which the mode must send. Raises SettingsError."""
     local = local_tensors(settings.keep_local, networks)
     mode = settings.mode
     if not isinstance(mode, MultiDiscriminator):

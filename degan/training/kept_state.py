@@ -14,19 +14,19 @@ from degan.errors import UsageError
 from degan.training import state_tree
 from degan.training.random_generators import Generator, exchange, generators_of
 
-# The tensors of each object, by its index in `keep`; those of the generators come last.
+# The tensors of each object, by its index in `keep`; the global random generators' tensors come last.
 Kept = list[dict[str, torch.Tensor]]
 
 
 class KeptState:
-    """The state of one process of a script.
+    """Saves and restores that state for one process of a script.
 
     Args:
         keep: objects with `state_dict` and `load_state_dict`, or generators of torch or numpy.
-        device: whose random generator is saved in addition to the CPU's.
+        device: the device whose random generator is saved in addition to the CPU's.
 
     Raises:
-        UsageError: `keep` has something else.
+        UsageError: `keep` contains an unsupported object.
     """
 
     def __init__(self, keep: Any, device: torch.device):
@@ -42,7 +42,7 @@ class KeptState:
                 )
 
     def saved(self) -> Kept:
-        """Copies on the CPU. Raises UsageError: a state has a value that only pickle could save."""
+        """Copy the state to the CPU. Raises UsageError: a state has a value that only pickle could save."""
         found = []
         for one in self.objects:
             try:
@@ -55,7 +55,7 @@ class KeptState:
         return [*found, state_tree.flatten(generators)]
 
     def load(self, kept: Kept) -> None:
-        """The inverse of `saved`. Raises UsageError: it belongs to other objects."""
+        """The inverse of `saved`. Raises UsageError: the state was saved from different objects."""
         *states, ((version, words, gauss), numpy, of_torch) = map(state_tree.unflatten, kept)
         before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
         if before != now:
@@ -74,7 +74,7 @@ class KeptState:
             generator.set_state(state)
 
     def reseed(self, secret: int) -> None:
-        """Reseed the global generators and those of `keep`, so that only the secret's holder can predict them."""
+        """Reseed the global generators and any in `keep`, so that only the secret's holder can predict them."""
         random.seed(_mixed(secret, random.getstate()))
         np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
         for one in (*generators_of(self._device), *self.objects):

@@ -5,8 +5,8 @@ tensor and all gradients in another, so an exchange on the CPU copies nothing. T
 network, without an optimiser. `degan.training.names` has the names under which the state is saved and sent.
 
 Invariant: `size`, `sizes`, `parameters`, `statistics`, `gradients`, `state` and their inverses are all that a runner
-exchanges, and they leave out the tensors that `keep_local` names. Those have optimisers of their own, which step with
-the rest of their network.
+exchanges, and they leave out the tensors that `keep_local` names. Local tensors have separate optimisers, which step
+with the rest of their network.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class GradientLearner(Learner):
         """Before the first step: compute what training needs from the worker's data; by default nothing."""
 
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
-        """Let a function wrap the methods of this learner, and later those of each object that is attached to it."""
+        """Let a function wrap the methods of this learner, and later of each object that `extend` builds."""
         self._wrappers.append(wrapper)
         wrapper(self)
 
@@ -155,7 +155,7 @@ class GradientLearner(Learner):
             optimiser.rate = share * self._rates[network_of(name)]
 
     def set_rate(self, network: str, rate: float) -> None:
-        """The learning rate of a network's next steps."""
+        """Set the learning rate of a network's next steps."""
         self._optimisers[network].rate = rate
         if local := self._optimisers.get(f"{network}.{LOCAL}"):
             local.rate = rate
@@ -200,15 +200,15 @@ class GradientLearner(Learner):
 
     @contextlib.contextmanager
     def lent(self, seed: int) -> Iterator[dict[str, nn.Module]]:
-        """The networks by name, for user code.
+        """Lend the networks, by name, to user code.
 
         Afterwards the layers' modes, the frozen flags and the random generators are restored. Changed weights persist.
 
         Args:
-            seed: of the random numbers that the code draws.
+            seed: the seed of the random numbers that the code draws.
 
         Raises:
-            UsageError: a tensor is gone, or has another shape.
+            UsageError: a tensor was removed or reshaped.
         """
         modules = self.modules
         with seeded(seed, self.device), libraries_seeded(seed), contextlib.ExitStack() as loans:
@@ -223,7 +223,7 @@ class GradientLearner(Learner):
         """A context for evaluation and sampling; it restores the random generators afterwards.
 
         Args:
-            is_thread: other workers draw from the generators of numpy and Python meanwhile, so these are not reset.
+            is_thread: whether other workers use numpy's and Python's generators meanwhile; if so, these are not reset.
         """
         generators = self.random_state()
         bring_back = save_global_generators()
@@ -317,7 +317,7 @@ class GradientLearner(Learner):
         Args:
             section: one of `sections`.
             batch: samples float32 (batch, *sample_shape) in [-1, 1] and labels int64 (batch,), on any device. None for
-                a section that uses the fakes of the section before.
+                a section that uses the previous section's fakes.
 
         Returns:
             The gradient itself, not a copy; the caller may change it until the next call.
@@ -337,7 +337,7 @@ class GradientLearner(Learner):
         return self._views[section]
 
     def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """The weights and the gradient themselves, float32 (size,) each, where they are on an accelerator."""
+        """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None if self._is_on_cpu else (self._values, self._gradient)
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
@@ -358,7 +358,7 @@ class GradientLearner(Learner):
         # The user's optimiser has stepped them with the others.
         if local := self._optimisers.get(f"{name}.{LOCAL}"):
             local.step()
-        # Here and not in `average`, which in modes with rounds only potential leaders call.
+        # Not done in `average`, because in modes with rounds only potential leaders call that.
         if flat is self._first and AVERAGE in self._flats:
             self._local_applied += 1
             self._flats[AVERAGE].local.move_towards(flat.local, 1 - self._decay(self._local_applied))
@@ -381,7 +381,7 @@ class GradientLearner(Learner):
         The EMA covers weights and running statistics; its decay is warmed up over the first steps.
 
         Args:
-            steps: optimiser steps since the last call; they decay as much as one call for each step.
+            steps: optimiser steps since the last call; the EMA decays as much as with one call per step.
         """
         if AVERAGE not in self._flats or next(iter(self._trained)) not in self._networks_in(section):
             return
@@ -409,7 +409,7 @@ class GradientLearner(Learner):
         _load_statistics(list(self._flats.values()), values)
 
     def snapshot(self) -> np.ndarray | torch.Tensor:
-        """All running statistics, the local ones too; from a GPU a tensor there."""
+        """All running statistics, including local ones; on a GPU, as a tensor on that device."""
         if self._is_on_cpu and not self._has_statistics:
             return _NOTHING
         found = self._statistics_of(self._groups)
@@ -431,7 +431,7 @@ class GradientLearner(Learner):
         return any(group.statistics_size for group in self._groups)
 
     def _statistics_of(self, groups: Iterable[Group]) -> torch.Tensor:
-        # Several calls of each step ask for them, and most networks have none.
+        # Skip empty groups: this runs several times per step, and most networks have no statistics.
         parts = [group.statistics() for group in groups if group.statistics_size]
         return torch.cat(parts) if parts else self._values.new_zeros(0)
 
@@ -446,10 +446,10 @@ class GradientLearner(Learner):
         return vectors, counters
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
-        """Load vectors and counters; all others stay. A step count is loaded only with its optimiser state.
+        """Load the given vectors and counters only. A step count is loaded only with its optimiser state.
 
         Raises:
-            ValueError: a vector or a counter that this learner does not have, or one of another size.
+            ValueError: a vector or a counter is unknown, or a vector has the wrong size.
         """
         for name, values in vectors.items():
             if values.size != self.sizes.get(name):
@@ -541,7 +541,8 @@ class GradientLearner(Learner):
     def put_aside(self) -> Callable[[], None]:
         """Snapshot everything that training changes; returns a function that restores it.
 
-        For workers that share a learner. The optimisers are not copied: each makes its own by `reset_optimisers`.
+        For workers that share a learner. The optimisers are not copied: each worker creates its own with
+        `reset_optimisers`.
         """
         values = [group.values.data.clone() for group in self._groups]
         # In an exchange of gradients other workers take their turn between `gradients` and `apply`.
@@ -607,7 +608,7 @@ def _check_memory(size: int, optimiser: Optimiser) -> None:
 
 
 def _check_shared(networks: Mapping[str, nn.Module]) -> None:
-    """Refuse a parameter that two networks train: each of their optimisers would have its own. Raises UsageError."""
+    """Refuse a parameter that two networks train: each optimiser would update its own copy. Raises UsageError."""
     owners: dict[nn.Parameter, str] = {}
     for network, module in networks.items():
         for name, parameter in module.named_parameters():

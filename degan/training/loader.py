@@ -1,9 +1,9 @@
 """The training batches of a worker: read in its own process or by a `DataLoader`, and moved to its device.
 
 Invariants: the shard alone decides which samples a batch has, and its position counts the batches that were
-trained on, not those that were read ahead. With any `data.num_workers`, 0 included, all random generators begin each
+trained on, not the prefetched batches. With any `data.num_workers`, 0 included, all random generators begin each
 batch at a seed of (seed, worker, number of the batch). So a random augmentation is the same for any number of loader
-workers, and after a resume. Without the setting a dataset draws from the streams that the networks draw from.
+workers, and after a resume. Without the setting, the dataset shares its random generators with the networks.
 
 8-bit images are transferred as bytes, from a loader worker and to the device, and converted to floats there.
 """
@@ -59,7 +59,7 @@ class _SeededBatches(Dataset[Any]):
     """The batches of a source by their number and indices, each with its own random numbers.
 
     Args:
-        generators: seeded in addition to the global ones.
+        generators: random generators to seed in addition to the global ones.
     """
 
     def __init__(self, source: Source, seed: int, generators: Sequence[Any]):
@@ -102,7 +102,7 @@ class _Process(multiprocessing.context.ForkProcess):
 
 
 class _ForkContext(multiprocessing.context.ForkContext):
-    """Starts loader workers as forks, which have the dataset without reading it again, and remembers them."""
+    """Starts loader workers as forks, which inherit the dataset without reading it again, and remembers them."""
 
     def __init__(self) -> None:
         self.processes: list[_Process] = []
@@ -119,9 +119,9 @@ class Loader:
     """See `degan.data.shard.BatchReader`. Its processes start with the first batch, and restart after a seek.
 
     Args:
-        source: the training part.
-        device: of the networks.
-        generators: those of the process that the dataset may draw from, besides those that it holds.
+        source: the training set.
+        device: the device of the networks.
+        generators: other random generators that the dataset may use, besides the ones that it holds.
     """
 
     def __init__(
@@ -157,14 +157,14 @@ class Loader:
         return self._delivered(batch)
 
     def _delivered(self, batch: Batch) -> Batch:
-        """The batch with float32 samples on the device. The task moves the batch of a raw dataset."""
+        """Move the batch to the device, with float32 samples. The task moves the batch of a raw dataset."""
         if not self._source.sample_shape:
             return batch
         samples = to_device(batch.samples, self._device)
         return Batch(scaled(samples) if samples.dtype == torch.uint8 else samples, batch.labels)
 
     def _from_workers(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
-        """Raises DataError: the batch cannot be read, or a loader worker has ended."""
+        """Get a batch from the loader workers. Raises DataError: it cannot be read, or a loader worker has ended."""
         is_first = self._ahead is None or number != self._next
         if self._ahead is None or is_first:
             self.close()
@@ -233,7 +233,7 @@ class Loader:
                 raise UsageError(f"data.num_workers: cannot start loader workers ({error}); lower it") from None
 
     def _ended(self, wait_s: float) -> str:
-        """How a loader worker has ended; "" if all are alive. A process closes its connections a moment before."""
+        """How a loader worker has ended; "" if all are alive. Waits briefly, as a process closes its pipes first."""
         for process in self._forks.processes:
             process.join(wait_s)
             if (code := process.exitcode) is not None:

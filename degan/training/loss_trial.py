@@ -1,4 +1,4 @@
-"""The trial of a custom loss refuses a `GradScaler`: degan takes the step, so the gradient would stay scaled."""
+"""Refuses a `GradScaler` in the trial run of a custom loss: degan takes the step, so gradients would stay scaled."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 All losses take logits (batch,) as the discriminator returns them, reduce by the mean and return a
 scalar that can be differentiated. `real` and `fake` may differ in batch size in the losses. The
-penalties are separate terms, which the caller weighs and adds. R1 fits every loss.
+penalties are separate terms, which the caller weighs and adds. R1 works with every loss.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def discriminator_loss(name: str, real_logits: torch.Tensor, fake_logits: torch.
             `hinge`: mean max(0, 1 - real) + mean max(0, 1 + fake).
             `wasserstein_gp`: mean fake - mean real, without its penalty (`gradient_penalty`).
             `heuristic`: as `non_saturating`.
-        real_logits: (batch of reals,), of data.
-        fake_logits: (batch of fakes,), of generated samples.
+        real_logits: (batch of reals,), the logits of real samples.
+        fake_logits: (batch of fakes,), the logits of generated samples.
 
     Raises:
         ValueError: an unknown name.
@@ -56,7 +56,7 @@ def generator_loss(name: str, fake_logits: torch.Tensor) -> torch.Tensor:
     Args:
         name: `non_saturating`: mean softplus(-fake). `least_squares`: half the mean of (fake - 1)^2.
             `hinge` and `wasserstein_gp`: -mean fake. `heuristic`: half of `non_saturating`.
-        fake_logits: (batch,), of generated samples, with their graph.
+        fake_logits: (batch,), the logits of generated samples, with their autograd graph.
 
     Raises:
         ValueError: an unknown name.
@@ -102,7 +102,7 @@ def gradient_penalty(
 def r1_penalty(discriminator: Discriminator, real: torch.Tensor) -> torch.Tensor:
     """Mean squared norm of the gradient of D at the data; multiply it by gamma / 2.
 
-    Fits every loss. The penalty takes one more forward pass of the discriminator in its current mode: in
+    Works with every loss. The penalty takes one more forward pass of the discriminator in its current mode: in
     training mode BatchNorm sees these samples once more.
 
     Args:

@@ -11,7 +11,7 @@ import torch
 
 
 def moved(value: Any, device: torch.device) -> Any:
-    """The value with all its tensors on the device, in containers of the same types; the copies are asynchronous."""
+    """Move all tensors in a value to the device, asynchronously; the container types are preserved."""
     if isinstance(value, torch.Tensor):
         return value.to(device, non_blocking=True)
     if callable(getattr(value, "to", None)):
@@ -40,7 +40,7 @@ def _of_mapping(value: MutableMapping[Any, Any], device: torch.device) -> Any:
 
 
 def _of_object(value: Any, device: torch.device) -> Any:
-    """A copy of a dataclass, or of another object that has tensors as attributes; anything else unchanged."""
+    """Move a copy of a dataclass, or of another object with tensor attributes; return anything else unchanged."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
         attributes = {name: getattr(value, name) for name in names} | getattr(value, "__dict__", {})

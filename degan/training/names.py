@@ -21,7 +21,7 @@ BUFFERS = "buffers"
 # In a checkpoint `generator.local` is the optimiser of the tensors that `keep_local` names.
 LOCAL = "local"
 MOMENTS = ("exp_avg", "exp_avg_sq")
-# The state of SGD with momentum, and that of the user's optimiser.
+# The state of SGD with momentum, and the state of the user's optimiser.
 MOMENTUM, CUSTOM_STATE = "momentum_buffer", "optimiser_state"
 
 
@@ -51,7 +51,7 @@ def of_network(names: Iterable[str], network: str, has_moments: bool = True) -> 
 
 
 def joined(vectors: Mapping[str, np.ndarray], out: np.ndarray | None = None) -> np.ndarray:
-    """The concatenated vectors, float32; a copy, in `out` where that is given."""
+    """The concatenated vectors, float32; a copy, written to `out` if given."""
     return np.concatenate([np.zeros(0, np.float32), *vectors.values()], out=out)
 
 
@@ -64,7 +64,7 @@ def split(values: np.ndarray, sizes: Mapping[str, int], names: Iterable[str]) ->
     """The inverse of `joined`: views of `values` by name.
 
     Raises:
-        ValueError: `values` has another number of values than the names together.
+        ValueError: the size of `values` differs from the total size of the named vectors.
     """
     found = {}
     offset = 0

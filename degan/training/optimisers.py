@@ -1,4 +1,4 @@
-"""SGD, Adam and AdamW on one vector, by the functions of torch.optim instead of its classes.
+"""SGD, Adam and AdamW on one vector, using torch.optim's functional API instead of its classes.
 
 The classes load torch's compiler (`torch._dynamo`) with the first step, about 3 s of CPU time in every process,
 although nothing is compiled here. The functions give bitwise equal results.
@@ -114,7 +114,7 @@ class Adam(Descent):
 
 
 def optimiser_of(settings: Optimiser, values: nn.Parameter, rate: float) -> Descent:
-    """A network's optimiser with the algorithm of the settings."""
+    """Create a network's optimiser with the configured algorithm."""
     if settings.algorithm == "sgd":
         return Descent(values, rate, settings.decay, settings.momentum)
     return Adam(values, rate, settings.betas, settings.decay, is_decoupled=settings.algorithm == "adamw")

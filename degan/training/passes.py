@@ -21,17 +21,17 @@ Result = TypeVar("Result")
 
 
 class Passes:
-    """The passes of some networks. Without mixed precision and channels-last weights they add nothing to torch's.
+    """Runs the passes of some networks. Without mixed precision and channels-last weights, it just calls torch.
 
     Args:
         networks: as in `ChannelsLast`.
 
     Attributes:
-        dtype: of autocast; None without mixed precision.
+        dtype: the autocast dtype; None without mixed precision.
         is_scaled: whether losses are scaled.
 
     Raises:
-        UsageError: the device does not have the precision.
+        UsageError: the device does not support the precision.
     """
 
     def __init__(self, networks: Sequence[nn.Module], optimiser: Optimiser, device: torch.device):
@@ -62,10 +62,10 @@ class Passes:
         gradients: Sequence[torch.Tensor],
         run: Callable[[torch.Tensor], object] = torch.Tensor.backward,
     ) -> None:
-        """The backward pass of a loss.
+        """Run the backward pass of a loss.
 
         Args:
-            name: of the loss's scale.
+            name: the name of the loss scale to use.
             gradients: the tensors into which the pass accumulates.
             run: runs the pass.
         """

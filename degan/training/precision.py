@@ -1,7 +1,7 @@
 """Mixed precision: passes in bfloat16 or float16, with weights, gradients and outputs in float32.
 
 bfloat16 has the range of float32. In float16 small gradients underflow, so the loss is scaled. A gradient is unscaled
-before anything else sees it, so each worker has its own scales, and workers may differ in their types.
+before anything else sees it, so each worker has its own scales, and workers may use different dtypes.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ def has_bfloat16(device: torch.device) -> bool:
 
 
 def dtype_of(optimiser: Optimiser, device: torch.device) -> torch.dtype | None:
-    """The type of `optimiser.mixed_precision` on a device; None where it is off.
+    """The dtype for `optimiser.mixed_precision` on a device; None if it is off.
 
     Raises:
-        UsageError: the device does not have it.
+        UsageError: the device does not support it.
     """
     if not (asked := optimiser.mixed_precision):
         return None
@@ -100,7 +100,7 @@ def for_evaluation(optimiser: Optimiser, network: nn.Module) -> Iterator[None]:
 
 
 class LossScale(NamedTuple):
-    """The dynamic scale of `torch.amp.GradScaler`, updated on the device without a wait.
+    """The dynamic scale of `torch.amp.GradScaler`, updated on the device without synchronising.
 
     A gradient that has overflowed stays non-finite, so `degan.training.guard` skips its step.
 

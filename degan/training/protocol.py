@@ -1,12 +1,12 @@
-"""What the runtime asks of a learner: get the shared tensors, set them, train once, evaluate, and save its state.
+"""The interface of a learner: get the shared tensors, set them, train once, evaluate, and save its state.
 
 | learner | trains once by | is in |
 | --- | --- | --- |
 | a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls | `degan.training.learner` |
 | the user's script | `own_pass` | `degan.training.script_learner` |
 
-A part that only some learners have is None, empty or a refusal here, so callers never check a learner's type.
-`degan.training.names` has the names of the vectors.
+A feature that only some learners have defaults to None, to empty or to raising an error, so callers never check a
+learner's type. `degan.training.names` has the names of the vectors.
 """
 
 from __future__ import annotations
@@ -30,11 +30,10 @@ Vectors = dict[str, np.ndarray]
 # Steps of an optimiser by network, batches that a BatchNorm layer has seen, steps of the EMA.
 Counters = dict[str, int]
 State = dict[str, torch.Tensor]
-# The slice of the vector that a local step updates: the index of its first value, and of the one after its last.
+# The slice of the vector that a local step updates: the index of its first value, and one past its last.
 Section = tuple[int, int]
-# A gradient, float32 (section's size,), and the losses by name. From a CPU these are an array and numbers. From a GPU
-# they are tensors there, so that nothing synchronises until `degan.training.guard` fetches all values of a step at
-# once.
+# A gradient, float32 (section's size,), and the losses by name. On a CPU these are an array and numbers. On a GPU they
+# are device tensors, so that nothing synchronises until `degan.training.guard` fetches all values of a step at once.
 Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
 Metrics = TypeVar("Metrics")
@@ -42,7 +41,7 @@ Part = TypeVar("Part")
 
 
 class LeftError(UsageError):
-    """The learner's own pass has ended without a result, and no other one follows: the worker leaves its peers."""
+    """The learner's own pass has ended without a result, and no further pass follows: the worker leaves its peers."""
 
 
 class ByClass(NamedTuple):
@@ -66,12 +65,12 @@ class Learner:
         sizes: the number of values by vector: parameters, running statistics, optimiser state, then the EMA.
         local_networks: the names of the networks that are entirely local.
         losses: the names of the losses of each step.
-        classes, sample_shape: of the data; 1 and () where degan does not read it.
+        classes, sample_shape: the data's class count and sample shape; 1 and () if degan does not read the data.
         samples: the size of its worker's shard; set by the shard's owner.
         latent: the size of its generator's input; 0 without one.
-        starts_alike: whether all workers build the same initial weights; otherwise one sends its own.
-        own_pass: trains once, and returns its losses; None where the runtime takes the steps. Raises `LeftError`.
-        has_skipped: whether the user's code has declined the newest batch, whose gradient is then zeros.
+        starts_alike: whether all workers build the same initial weights; otherwise one worker sends its weights.
+        own_pass: trains once, and returns its losses; None if the runtime takes the steps. Raises `LeftError`.
+        has_skipped: whether the user's code has skipped the newest batch, whose gradient is then zeros.
         summed: the part of the network that is computed from sums over the data.
         frozen: the parameters that its checkpoints leave out.
     """
@@ -123,7 +122,7 @@ class Learner:
 
     @property
     def fixed_sizes(self) -> dict[str, int]:
-        """As `sizes`, of the vectors that belong to the final model and are in no exchange."""
+        """As `sizes`, for the vectors that belong to the final model but are never exchanged."""
         return {}
 
     @property
@@ -140,7 +139,7 @@ class Learner:
         raise NotImplementedError
 
     def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """The weights and the gradient themselves, float32 (size,) each, where they are on an accelerator."""
+        """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None
 
     def statistics(self) -> np.ndarray:
@@ -160,7 +159,7 @@ class Learner:
         raise NotImplementedError
 
     def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
-        """Load vectors and counters; all others stay. Raises ValueError: one is unknown, or has another size."""
+        """Load the given vectors and counters only. Raises ValueError: a name is unknown, or a size is wrong."""
         raise NotImplementedError
 
     def average(self, section: Section, steps: int = 1) -> None:
@@ -197,7 +196,7 @@ class Learner:
 
     @property
     def rate(self) -> float:
-        """The current learning rate of the first network; NaN where degan does not know it."""
+        """The current learning rate of the first network; NaN if degan does not know it."""
         return float("nan")
 
     def scale_rates(self, share: float) -> None:
@@ -237,7 +236,7 @@ class Learner:
         raise NotImplementedError
 
     def show(self, count: int) -> torch.Tensor | None:
-        """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None where it generates none."""
+        """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None if the learner has no generator."""
         return None
 
     def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
@@ -251,12 +250,12 @@ class Learner:
     # --- the state, for a checkpoint --------------------------------------------------------------
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
-        """The tensors of the networks as NETWORK.TENSOR, copied to the CPU; without those of these names."""
+        """The tensors of the networks as NETWORK.TENSOR, copied to the CPU; excluding the names in `but`."""
         raise NotImplementedError
 
     @property
     def custom_optimiser(self) -> CustomOptimiser | None:
-        """The user's optimiser, where the runtime takes its steps."""
+        """The user's optimiser, if the runtime takes its steps."""
         return None
 
     def local_state(self) -> tuple[State, Counters]:
@@ -267,7 +266,7 @@ class Learner:
         """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
 
     def random_state(self) -> State:
-        """The random generators that the runtime keeps for it, as uint8 tensors by name."""
+        """The random generators that the runtime saves for this learner, as uint8 tensors by name."""
         return {}
 
     def load_random_state(self, state: State) -> None:

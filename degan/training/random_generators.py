@@ -4,7 +4,7 @@ Networks draw their initial weights from them, and dropout its masks. `seeded` i
 `WorkerRandomState` gives each worker its own state, so that its masks and checkpoints are the same in a thread as in a
 process.
 
-Invariant: among the threads that use these two, only one draws at a time.
+Invariant: among the threads that use `seeded` or `WorkerRandomState`, only one draws at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import torch
 
 # The lock belongs to the process, as the generator does.
 _LOCK = threading.RLock()
-# For other code that draws from the global generators.
+# The same lock, for other code that draws from the global generators.
 TURN = _LOCK
 
 
@@ -39,7 +39,7 @@ class _DeviceGenerator:
         return state
 
     def set_state(self, state: torch.Tensor) -> None:
-        # A checkpoint may be of another kind of accelerator.
+        # A checkpoint may come from another kind of accelerator.
         if state.shape == self.get_state().shape:
             self._backend.set_rng_state(state, self._device)
 
@@ -69,7 +69,7 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
     """A context in which the generators are seeded; their states are restored afterwards.
 
     Args:
-        device: of the networks that draw.
+        device: the device of the networks that draw random numbers.
     """
     generators = generators_of(device)
     with _LOCK:
@@ -91,10 +91,10 @@ def exchange(generators: Sequence[Generator], states: Sequence[torch.Tensor] = (
 
 
 class WorkerRandomState:
-    """A worker's own state of the global generators: torch's, and that of the worker's GPU if it has one.
+    """A worker's own state of the global generators: the CPU's, and its GPU's if it has one.
 
     Args:
-        seed: of the state.
+        seed: the seed of the initial state.
         device: the device of the worker's networks.
     """
 

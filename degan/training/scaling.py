@@ -18,7 +18,7 @@ MAX_EXPONENT = 163
 
 
 def scaled(values: np.ndarray) -> tuple[np.ndarray, int]:
-    """The values times 2^exponent, float32, and the exponent: 0 for zeros, and where a value is not finite."""
+    """The values times 2^exponent, float32, and the exponent: 0 if all are zero or any is not finite."""
     largest = float(np.abs(values).max(initial=0.0))
     if not largest or not np.isfinite(largest):
         return values, 0

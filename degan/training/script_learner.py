@@ -3,7 +3,7 @@
     runtime <-> vectors, float32 <-> the script's tensors, of any type, device and memory format
 
 The runtime sees only the vectors. They are copied into the script's tensors before a pass and after the last one, and
-out of them after a pass, so a parameter keeps its memory. All networks together are one vector, whose name is that of
+out of them after a pass, so a parameter keeps its memory. All networks together are one vector, named `classifier` like
 a task's network.
 """
 
@@ -44,7 +44,7 @@ class SharedWeights(Learner):
         self.sizes = {name: sum(one.size for one in entries) for name, entries in self._entries.items()}
         self.size = self.sizes[CLASSIFIER]
         self._vectors = {name: np.zeros(size, np.float32) for name, size in self.sizes.items()}
-        # By number, because their names would not fit into a header.
+        # Keyed by index, because the counters' names would not fit into a header.
         self._counts = dict.fromkeys(map(str, range(len(layout.counters))), 0)
 
     def _parts(self) -> Iterator[tuple[SharedTensor, torch.Tensor]]:
@@ -117,10 +117,10 @@ class ScriptLearner(SharedWeights):
     """The networks of a running script.
 
     Args:
-        tensors: of the script; also an attribute.
-        samples: how many it trains on.
+        tensors: the script's tensors; also an attribute.
+        samples: the number of samples that it trains on.
         own_pass: lets the script take one pass, between `push` and `pull`; returns its losses.
-        is_alone: whether the run has no other worker. Values that are finer than float32 then stay as they are.
+        is_alone: whether the run has no other worker. Tensors more precise than float32 are then not rounded.
 
     Raises:
         UsageError: a shared value is not finite.
@@ -154,7 +154,7 @@ class ScriptLearner(SharedWeights):
 
     @torch.no_grad()
     def push(self) -> None:
-        """Copy the vectors into the script's tensors. Raises UsageError: they have other shapes by now."""
+        """Copy the vectors into the script's tensors. Raises UsageError: their shapes have changed."""
         tensors = self.tensors.now()
         for entry, part in self._parts():
             tensor = _real(tensors[entry.names[0]])
@@ -164,7 +164,7 @@ class ScriptLearner(SharedWeights):
             tensors[name].fill_(count)
 
     def _is_finer(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
-        """Whether a lone worker's tensor has the values of its part, at a higher precision."""
+        """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""
         return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
@@ -184,7 +184,7 @@ class ScriptLearner(SharedWeights):
         return any(one.dtype not in ("float32", "float64", "complex64", "complex128") for one in entries)
 
     def load_tensors(self, saved: Tensors) -> None:
-        """The inverse of `model_tensors`. Raises UsageError: they are those of other networks."""
+        """The inverse of `model_tensors`. Raises UsageError: the tensors belong to different networks."""
         copy_into(self.tensors.now(), saved, optional=self.tensors.frozen)
         self.pull()
 
@@ -194,7 +194,7 @@ def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) ->
     """Copy the saved values into the tensors by name, all or nothing.
 
     Raises:
-        UsageError: a tensor is missing, unknown, or of another shape.
+        UsageError: a tensor is missing, unknown, or has a different shape.
     """
     for name in sorted(saved.keys() | (tensors.keys() - set(optional))):
         here, there = (tuple(one[name].shape) if name in one else "missing" for one in (tensors, saved))

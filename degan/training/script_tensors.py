@@ -6,7 +6,7 @@
 | a saved buffer of floats, such as a running mean | shared |
 | BatchNorm's count of batches | shared as a counter |
 | a parameter that is frozen at the start | never sent; the same at all sites, and must not change |
-| one that `keep_local` names, and any other buffer | this site's own |
+| one that `keep_local` names, and any other buffer | local to this site |
 
 A tensor is looked up by its name each time, because a script may move or cast its networks.
 """
@@ -41,7 +41,7 @@ WRAPPERS = {
     ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule"): "_module",
 }
 BATCH_COUNT = "num_batches_tracked"
-# Counters travel in one header.
+# All counters are sent in one message header.
 MOST_COUNTERS = 200
 # A buffer with larger values is a mask, whose mean may not be finite.
 LARGEST_STATISTIC = 1e19
@@ -50,7 +50,7 @@ MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
 
 
 class SharedTensor(NamedTuple):
-    """A shared tensor: its names, several if it is tied, its shape, and its type as in `float32`."""
+    """A shared tensor: its names, several if it is tied, its shape, and its dtype name, such as `float32`."""
 
     names: tuple[str, ...]
     shape: tuple[int, ...]
@@ -72,12 +72,12 @@ class Layout(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """Of the names and shapes. Sites may differ in their types."""
+        """The digest of the names and shapes; sites may use different dtypes."""
         entries = [[(one.names, one.shape) for one in group] for group in (self.trained, self.statistics)]
         return hashlib.sha256(repr((entries, self.counters)).encode()).hexdigest()[:16]
 
     def packed(self) -> bytes:
-        """Compressed, to be sent with the final model."""
+        """Compress the layout, to be sent with the final model."""
         return zlib.compress(msgspec.json.encode(self))
 
     @classmethod
@@ -126,7 +126,7 @@ def _inner_name(module: nn.Module) -> str | None:
 
 
 def _walk(module: nn.Module, name: str, path: str = "") -> Iterator[tuple[str, str, torch.Tensor]]:
-    """Each saved tensor with its name, which leaves out the wrappers, and with its path in the network."""
+    """Yield each saved tensor with its name, which leaves out the wrappers, and with its path in the network."""
     if (inner := _inner_name(module)) is not None:
         yield from _walk(getattr(module, inner), name, f"{path}{inner}.")
         return
@@ -173,7 +173,7 @@ class ScriptTensors:
         keep_local: the patterns of the setting.
 
     Attributes:
-        layout: of the shared tensors.
+        layout: the layout of the shared tensors.
         frozen: the names of the frozen parameters that are not local.
 
     Raises:
@@ -205,7 +205,7 @@ class ScriptTensors:
         self._frozen_sums = sums_of([tensors[name] for name in self.frozen])
 
     def now(self) -> Tensors:
-        """As `tensors_of`. Raises UsageError: a tensor is new, gone, or of another shape."""
+        """As `tensors_of`. Raises UsageError: a tensor was added, removed or reshaped."""
         tensors = tensors_of(self.networks)
         shapes = {name: tuple(one.shape) for name, one in tensors.items()}
         if shapes != self._shapes:

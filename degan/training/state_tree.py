@@ -1,4 +1,4 @@
-"""Nested dicts and lists of tensors and plain values as named tensors, for a safetensors file.
+"""Flattens nested dicts and lists of tensors and plain values into named tensors, for a safetensors file.
 
 The tensor `tree` holds the structure as JSON, in which every other tensor appears by name.
 """
@@ -17,7 +17,7 @@ TREE = "tree"
 
 
 def flatten(tree: Any) -> dict[str, torch.Tensor]:
-    """Copies of the tensors on the CPU, and the structure. Raises TypeError: a value is of another type."""
+    """Copy the tensors to the CPU, and encode the structure. Raises TypeError: a value has an unsupported type."""
     tensors: dict[str, torch.Tensor] = {}
 
     def plain(value: Any) -> Any:

@@ -7,7 +7,8 @@
 
 A learner fits them to its own shard, which suffices for a worker that trains alone. With peers,
 `degan.runtime.sums` adds up the terms of all workers, and the total replaces the worker's own sums.
-A part that has values already, as with `init_from`, keeps them; one that `keep_local` names is in no term.
+A part that has values already, as with `init_from`, keeps them; a part that `keep_local` names is not summed across
+workers.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Summed(ABC):
 
     Attributes:
         what: names the sums for the user.
-        term: this worker's share of the sum over all sites, float64 (values,); None where no sum is needed.
+        term: this worker's term of the sum over all sites, float64 (values,); None if no sum is needed.
         facts: values on which all workers must agree.
     """
 
@@ -173,7 +174,7 @@ class Standardisers(Summed):
                     "BatchNorm here"
                 )
             sums[layer] += layer.sums_of(inputs)
-            # Unscaled values may overflow in the loss. The gradient shows a second such layer behind this one.
+            # Unscaled values may overflow in the loss. `requires_grad` exposes a second such layer after this one.
             return torch.where(outputs.isnan(), outputs, 0.0).requires_grad_()
 
         seed = spawn_seed(self._settings.seed, "sums")
@@ -199,7 +200,7 @@ class Standardisers(Summed):
 
     @torch.no_grad()
     def load(self, vector: np.ndarray) -> None:
-        """The inverse of `vector`. Raises ValueError: it has another size."""
+        """The inverse of `vector`. Raises ValueError: it has the wrong size."""
         sizes = [one.numel() for one in self._shared_tensors]
         if vector.size != sum(sizes):
             raise ValueError(f"expected {STANDARDISERS} of {sum(sizes)} values, got {vector.size}")
@@ -212,7 +213,7 @@ class Standardisers(Summed):
 
 
 def _batches(shard: Shard, size: int) -> Iterator[Batch]:
-    """Each sample once, in batches of nearly equal sizes, at most `size`."""
+    """Yield each sample once, in nearly equal batches of at most `size` samples."""
     return map(shard.take, np.array_split(np.arange(len(shard)), -(-len(shard) // size)))
 
 
@@ -254,12 +255,12 @@ class Total(NamedTuple):
     terms: dict[str, str]
 
     def write(self, home: Path) -> None:
-        """Raises OSError."""
+        """Save the total in a worker's folder. Raises OSError."""
         write_atomically(home / FILE, safetensors.numpy.save({"total": self.values}, {"terms": json.dumps(self.terms)}))
 
     @classmethod
     def read(cls, home: Path) -> Total | None:
-        """None where a worker's folder has no intact one."""
+        """Read the total from a worker's folder; None if it is missing or damaged."""
         try:
             with safetensors.safe_open(home / FILE, "np") as file:
                 return cls(file.get_tensor("total"), json.loads(file.metadata()["terms"]))
@@ -268,23 +269,23 @@ class Total(NamedTuple):
 
 
 def digest_of(term: np.ndarray) -> str:
-    """Of a term without its low bits, so that rounding on another CPU rarely changes it."""
+    """The digest of a term without its low bits, so that rounding on another CPU rarely changes it."""
     return hashlib.sha256((term.astype("<f8").view("<u8") >> 32).tobytes()).hexdigest()[:16]
 
 
 def discriminants(
     settings: Experiment, joint: nn.Module, shard: Shard, home: Path, weights: Iterable[float]
 ) -> dict[float, nn.Module]:
-    """A frozen pretrained classifier from a site's own sums plus each weight times the other sites'; 0 is alone.
+    """Build a frozen pretrained classifier for each weight, from the site's sums plus weight times the other sites'.
 
-    The networks share the backbone of `joint`. All of them, and `joint`, take their features from the cache from now
-    on, so they cannot be traced.
+    Weight 0 gives the lone model. The networks share the backbone of `joint`. All of them, and `joint`, take their
+    features from the cache from now on, so they cannot be traced.
 
     Args:
-        shard, home: of the worker.
+        shard, home: the worker's shard and folder.
 
     Returns:
-        The networks by weight. Where `home` has no total with the sums of this shard, that of the weight 0 alone.
+        The networks by weight. If `home` has no total that includes this shard's sums, only the network for weight 0.
     """
     assert isinstance(joint, PretrainedNetwork) and isinstance(settings.classifier, Pretrained) and joint.is_frozen
     joint.uses_cache = True

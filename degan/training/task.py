@@ -1,7 +1,7 @@
 """A task: the loss that a network learns, the metrics that judge it, and its optimiser.
 
-Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace theirs, and
-take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of `(inputs, targets)`.
+Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace the built-in
+ones, and take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of `(inputs, targets)`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Task(NamedTuple):
 
     Attributes:
         step: returns the loss of a batch, then the step's other metrics.
-        figures: the names of these in stats.jsonl.
+        figures: the names of the loss and these metrics in stats.jsonl.
         backward: computes the gradient of such a loss.
     """
 
@@ -63,7 +63,7 @@ class Custom(NamedTuple):
 
 
 def custom_of(network: nn.Module) -> Custom:
-    """The user's functions for this network; where one is missing, the network's method of Lightning's name."""
+    """The user's functions for this network; a missing one defaults to the network's Lightning method."""
     loss, metrics, optimiser = lightning.functions(network)
     return Custom(
         loss=_given_or("loss", loss),
@@ -131,7 +131,7 @@ def _backward(given: Callable[..., Any], passes: Iterator[int], loss: torch.Tens
 
 
 def loss_of(settings: Experiment, given: Callable[..., Any]) -> OfBatch:
-    """The user's loss as a function that gives a scalar tensor, or raises UsageError."""
+    """Wrap the user's loss in a function that returns a scalar tensor, or raises UsageError."""
     function = of_batch(settings, "loss", given)
 
     def loss(model: nn.Module, batch: Any) -> torch.Tensor:
@@ -174,10 +174,10 @@ def of_batch(settings: Experiment, name: str, given: Callable[..., Any]) -> OfBa
 
 
 def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Callable[[Any, Any], Any] | None:
-    """The user's `loss` or `metrics` as a function of outputs and targets; None for the other form.
+    """The user's `loss` or `metrics` as a function of outputs and targets; None for the `(model, batch)` form.
 
     Raises:
-        UsageError: it is of neither form.
+        UsageError: it has neither signature.
     """
     if name == "metrics" and is_stateful(given):
         call = functools.partial(_updated, given)
@@ -228,7 +228,7 @@ def _in_sklearn_order(function: Callable[..., Any], outputs: Any, targets: Any) 
 
 
 def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool:
-    """Whether a function takes (outputs, targets), by the names of its parameters. Raises UsageError."""
+    """Whether a function takes (outputs, targets), judging by its parameter names. Raises UsageError."""
     forms = f"write {name}(model, batch) or {name}(outputs, targets)"
     if not callable(given) or isinstance(given, type):
         what = f"the class {given.__name__}" if isinstance(given, type) else f"a {type(given).__name__}"

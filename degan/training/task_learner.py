@@ -1,6 +1,6 @@
 """The learner of one network and its task: a classifier, a recommender, or the user's model with its loss.
 
-There is one network, so a round is one local step. There is no EMA: the metrics are of the network itself.
+There is one network, so a round is one local step. There is no EMA: the metrics are computed on the network itself.
 """
 
 from __future__ import annotations
@@ -104,12 +104,12 @@ class TaskLearner(GradientLearner):
 
     @property
     def custom_optimiser(self) -> CustomOptimiser | None:
-        """The user's optimiser; None where the settings name one."""
+        """The user's optimiser; None if a built-in optimiser is used."""
         optimiser = self._optimisers[CLASSIFIER]
         return optimiser if isinstance(optimiser, CustomOptimiser) else None
 
     def adapt_to(self, shard: Shard) -> None:
-        """An epoch of the user's scheduler is one pass over this shard, and `summed` is fitted to it."""
+        """Fit `summed` to this shard, and make one pass over the shard an epoch of the user's scheduler."""
         if self.summed is not None:
             self.summed.fit(shard)
         if self.custom_optimiser is not None:
@@ -159,7 +159,7 @@ class TaskLearner(GradientLearner):
         return list(self._compute().values()) or [self._first.gradient.new_zeros(())]
 
     def _compute(self) -> StepMetrics:
-        """Compute the gradient on the newest batch; returns the metrics, or none if the user's code skips it."""
+        """Compute the gradient on the newest batch; returns the metrics, empty if the user's code skips it."""
         assert self._batch is not None, "`gradients` comes first"
         flat, optimiser = self._first, self.custom_optimiser
         if optimiser is not None:
@@ -195,7 +195,7 @@ class TaskLearner(GradientLearner):
         return {name: figure.detach().float() for name, figure in zip(self.losses, figures, strict=True)}
 
     def _custom_backward(self, loss: torch.Tensor) -> None:
-        """Raises UsageError: the loss has no gradient, or conflicts with its own backward passes."""
+        """Backpropagate the user's loss. Raises UsageError: it has no gradient, or its own `backward` conflicts."""
         flat = self._first
         flat.take_gradient_back()
         # Only the first pass checks, because the check synchronises with the device.

@@ -29,14 +29,14 @@ def pins_memory(device: torch.device) -> bool:
 
 
 def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """A tensor on the device; the caller may change or drop its own at once, unless that is pinned."""
+    """Move a tensor to the device; the caller may modify or free the source at once, unless it is pinned."""
     if values.device.type != "cpu" or not has_streams(device):
         return values.to(device)
     return (values.pin_memory() if pins_memory(device) else values).to(device, non_blocking=True)
 
 
 def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:
-    """A copy of a float32 vector on the device; zeros are made there."""
+    """Copy a float32 vector to the device; an all-zero vector is created there without a transfer."""
     if not has_any(values):
         return torch.zeros(values.shape, device=device)
     if device.type == "cpu" or not values.flags.writeable:
@@ -45,7 +45,7 @@ def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:
 
 
 def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
-    """Set a tensor on any device, unless the source is its own memory."""
+    """Copy into a tensor on any device, unless both tensors are the same memory."""
     if source.data_ptr() != target.data_ptr():
         # Memory that is not pinned has been read when the call returns.
         target.copy_(source, non_blocking=has_streams(target.device))
