@@ -147,8 +147,8 @@ class Cellular(OnGraph, zero_copy=True):
                 self.gan.set_rate(role, rates[role])
             due = ROLES if batch % (self.skip + 1) == 0 else [GENERATOR]
             opponents = {role: self.opponent_of(role, rivals) for role in due}
-            for role, found in self.gan.advance(real, opponents, loss, self.random).items():
-                losses[LOSSES[role]] += found / steps[role]
+            for role, step_loss in self.gan.advance(real, opponents, loss, self.random).items():
+                losses[LOSSES[role]] += step_loss / steps[role]
         born = Origin(self.worker, self.t)
         return {role: self.gan.taken(role, rates[role], born, parents[role].origin) for role in ROLES}
 

@@ -159,8 +159,8 @@ class VerdictEvaluator:
     def _discriminants(self, joint: nn.Module) -> dict[str, nn.Module]:
         """The lone model of a pretrained classifier and its blends, by candidate name."""
         weights = (0.0, *personal.OTHERS_WEIGHTS) if self.settings.run.personal else (0.0,)
-        found = summed.discriminants(self.settings, joint, self.shard, self.home, weights)
-        return {f"{personal.BLEND} {weight:g}" if weight else ALONE: network for weight, network in found.items()}
+        networks = summed.discriminants(self.settings, joint, self.shard, self.home, weights)
+        return {f"{personal.BLEND} {weight:g}" if weight else ALONE: network for weight, network in networks.items()}
 
     def _across_sites(self, verdict: Verdict, lone: nn.Module, joint: nn.Module, evaluator: TaskEvaluator) -> Verdict:
         """Add to the verdict both models' results on each site whose data is on this machine."""
@@ -254,8 +254,8 @@ class VerdictEvaluator:
         """Compute the verdict from the ranking metric."""
         if comparison.ranking(alone)[0] == comparison.ACCURACY and alone.answers and together.answers:
             return self._by_accuracy(alone.answers.is_right[None], together.answers.is_right[None], alone.cases)
-        found = comparison.compared(alone, together, self._tick)
-        return self._none(found) if isinstance(found, str) else Verdict(step=self.step, overall=found)
+        result = comparison.compared(alone, together, self._tick)
+        return self._none(result) if isinstance(result, str) else Verdict(step=self.step, overall=result)
 
     def _by_accuracy(self, alone: np.ndarray, together: np.ndarray, cases: Cases) -> Verdict:
         """Compute the verdict from whether each case was classified correctly, bool `(seeds, n)`."""

@@ -149,22 +149,22 @@ class Driver:
         training.is_loading = not is_resumed
         try:
             with self._calling():
-                found = packed(self.algorithm.start())
+                initial = packed(self.algorithm.start())
         finally:
             training.is_loading = True
         self._start_loads = is_resumed or training.loads > loads
         self._state.note_start()
         self._state.restore(saved)
-        return found
+        return initial
 
     def step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Begin a step and call `Algorithm.step`; returns its losses and notes."""
         self.begin(step, next_batch)
         step_of: Callable[[], object] = self.algorithm.step
         with self._calling():
-            given = step_of()
-        if given is not None:
-            kind = type(given).__name__
+            returned = step_of()
+        if returned is not None:
+            kind = type(returned).__name__
             raise UsageError(f"{self._name}.step returns a {kind}, but must return None; assign it: self.model = ...")
         self.training.variances.warn()
         return self.training.losses
@@ -185,10 +185,10 @@ class Driver:
 
     def ask(self, shared: Vectors) -> Vectors:
         """Call `OnRounds.ask`."""
-        given = unpacked(shared)
+        argument = unpacked(shared)
         with self._calling():
-            asked = self._as(OnRounds).ask(given)
-        return shared if asked is given else packed(asked)
+            asked = self._as(OnRounds).ask(argument)
+        return shared if asked is argument else packed(asked)
 
     def answer(self, asked: Vectors) -> Vectors:
         """Call `OnRounds.answer`."""

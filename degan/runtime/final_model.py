@@ -144,14 +144,14 @@ def _provenances(found: Iterable[Mark]) -> list[Provenance]:
 
 def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
     """The workers that have finished a run with these settings, each with the incarnation that wrote its mark."""
-    found = _fitting(bus, settings)
-    return {worker: one.incarnation for worker, one in _seated(settings, found).items() if found.get(worker) is one}
+    by_slot = _fitting(bus, settings)
+    return {worker: one.incarnation for worker, one in _seated(settings, by_slot).items() if by_slot.get(worker) is one}
 
 
 def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
     """The provenance in this worker's mark; None if it has not finished a run with these settings."""
-    found = _seated(settings, _fitting(bus, settings)).get(bus.worker)
-    return found.provenance if found else None
+    own_mark = _seated(settings, _fitting(bus, settings)).get(bus.worker)
+    return own_mark.provenance if own_mark else None
 
 
 def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
@@ -245,21 +245,21 @@ def reoffer(
     if before is not None and not before.is_taken and before.models.get(BOARD, mine) != mine:
         return Reoffer(False, False, "the final checkpoint differs from the model with which this worker finished")
 
-    found = _fitting(bus, settings)
+    by_slot = _fitting(bus, settings)
     layout = _layout(settings, learner, facts)
     alike = {
         slot: one.incarnation
-        for slot, one in sorted(found.items(), key=lambda item: item[0] != bus.worker)
+        for slot, one in sorted(by_slot.items(), key=lambda item: item[0] != bus.worker)
         if one.provenance is not None and one.provenance.models.get(BOARD, mine) == mine
     }
     offers = _offers(bus, settings, alike, layout, BOARD)
     holder = next((offer.worker for offer in offers if offer.weights == mine.weights), None)
     wanted = provenance.of(settings, bus.worker, facts, models, before is not None and before.is_taken)
-    must_mark = holder is None or bus.worker not in found or found[bus.worker].provenance != wanted
+    must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != wanted
     # One copy is enough, unless it is in our slot: a new mark would no longer point to it.
     must_give = must_mark and holder in (None, bus.worker)
 
-    voters = [one for worker, one in _seated(settings, found).items() if worker != bus.worker]
+    voters = [one for worker, one in _seated(settings, by_slot).items() if worker != bus.worker]
     theirs = provenance.agreed_model(_provenances(voters))
     if provenance.has_one_model(settings) and not theirs.accepts(settings, mine.weights) and theirs.agreed:
         return Reoffer(must_mark, must_give, f"this worker's final model differs from that of the others ({theirs})")
@@ -288,14 +288,14 @@ def take(
     if not settings.security.study and _is_training(bus):
         return None
 
-    found = _fitting(bus, settings)
+    by_slot = _fitting(bus, settings)
     layout = _layout(settings, learner, facts)
-    givers = {slot: one.incarnation for slot, one in found.items()}
+    givers = {slot: one.incarnation for slot, one in by_slot.items()}
     if not attendance.is_kept(settings):
         # These workers delete no marks, so the marks may be from an earlier run and must not vote.
         return take_from(bus, settings, givers, layout.fingerprint, learner, prepare, board)
 
-    seated = _seated(settings, found) or found
+    seated = _seated(settings, by_slot) or by_slot
     votes = provenance.agreed_model(_provenances(seated.values()), board)
     if votes.agreed is None and provenance.has_one_model(settings):
         # A worker that discards its own final model breaks a tie by abstaining.
@@ -305,7 +305,7 @@ def take(
     def read(slot: int) -> OfferedModel | None:
         return next(_offers(bus, settings, {slot: givers[slot]}, layout, board), None)
 
-    offer = _chosen(settings, found, votes, read, board)
+    offer = _chosen(settings, by_slot, votes, read, board)
     return None if offer is None else _load(offer, learner, prepare)
 
 
@@ -339,8 +339,8 @@ def _offers(
     """Yield the intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in givers.items():
         try:
-            found = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
-            offer = None if found is None else _offer(settings, worker, *found)
+            state = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
+            offer = None if state is None else _offer(settings, worker, *state)
         except (BusError, *MALFORMED):
             continue
         if offer is not None:
@@ -404,8 +404,8 @@ def _sketch(vectors: Vectors) -> np.ndarray:
 def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
     """The marks of this experiment by slot, including marks from before a change of the seats."""
     ours = provenance.experiment_of(settings)
-    found = provenance.read_marks(settings, bus.finished())
-    return {slot: one for slot, one in found.items() if one.provenance and one.provenance.experiment == ours}
+    by_slot = provenance.read_marks(settings, bus.finished())
+    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == ours}
 
 
 def rebuild(
@@ -418,14 +418,14 @@ def rebuild(
         MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
             `NetworkShape`.
     """
-    found = of_experiment(bus, settings)
+    by_slot = of_experiment(bus, settings)
     errors = list[Exception]()
     learners: dict[NetworkShape, Learner] = {}
     forms: dict[int, NetworkShape] = {}
 
     def read(slot: int) -> OfferedModel | None:
         try:
-            if (left := left_on(bus, slot, found[slot].incarnation, board)) is None:
+            if (left := left_on(bus, slot, by_slot[slot].incarnation, board)) is None:
                 return None
             forms[slot] = left.form
             if left.form not in learners:
@@ -435,7 +435,7 @@ def rebuild(
             errors.append(error)
             return None
 
-    offer = _chosen(settings, found, votes, read, board)
+    offer = _chosen(settings, by_slot, votes, read, board)
     if offer is None:
         if errors:
             raise errors[0] if isinstance(errors[0], MessageError) else MessageError("layout", str(errors[0]))
@@ -514,5 +514,5 @@ class FinishWatch:
         return self._marks.keys() if self._is_site else ()
 
     def _finished(self) -> dict[int, str]:
-        found = _seated(self._settings, _fitting(self._bus, self._settings))
-        return {worker: one.incarnation for worker, one in found.items() if worker < self._settings.workers}
+        by_worker = _seated(self._settings, _fitting(self._bus, self._settings))
+        return {worker: one.incarnation for worker, one in by_worker.items() if worker < self._settings.workers}

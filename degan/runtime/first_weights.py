@@ -38,8 +38,8 @@ class FirstWeights:
         """Load the weights from one of these incarnations; returns whether any has them. Raises MessageError."""
         for peer, incarnation in sorted(peers.items()):
             with contextlib.suppress(BusError):
-                if found := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):
-                    self._learner.load(found[0], found[1].get("counters", {}))
+                if state := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):
+                    self._learner.load(state[0], state[1].get("counters", {}))
                     return True
         return False
 

@@ -180,10 +180,10 @@ class Gan:
     def descend(self, network: str, compute: Callable[[], tuple[np.ndarray, float]]) -> float:
         """One step of a network's optimiser; `compute` returns the gradient and the loss, and this returns the loss."""
         before = self._learner.snapshot()
-        gradient, found = compute()
+        gradient, loss = compute()
         if self._guard.passes(gradient, before):
             self._apply(network, gradient)
-        return found
+        return loss
 
     def weights(self, network: str) -> np.ndarray:
         """The parameters of a network, without its running statistics; a copy."""

@@ -14,8 +14,8 @@ def releases_of(settings: Experiment, learner: Learner) -> Releases:
     """Count the noisy releases of one step. Raises UsageError: the algorithm fails."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
-    found = rehearse(settings, learner)
-    return Releases(found.exchanges, len(found.given))
+    rehearsal = rehearse(settings, learner)
+    return Releases(rehearsal.exchanges, len(rehearsal.given))
 
 
 def rehearsed_releases(settings: Experiment) -> Releases:

@@ -32,11 +32,11 @@ TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"
 
 def leases_of(bus: Bus) -> dict[int, Lease]:
     """The leases of the followed workers; nodes that do not answer are skipped."""
-    found: dict[int, Lease] = {}
+    leases: dict[int, Lease] = {}
     for server in range(len(bus.servers)):
         with contextlib.suppress(BusError):
-            found |= {worker: lease for worker, lease in bus.leases(server).items() if lease is not None}
-    return found
+            leases |= {worker: lease for worker, lease in bus.leases(server).items() if lease is not None}
+    return leases
 
 
 class LoneBoard:
@@ -131,10 +131,10 @@ class LoneBoard:
         """A worker's newest incarnation, its state and its post's number; ("", None, None) if there is no post."""
         with contextlib.suppress(BusError, *final_model.MALFORMED):
             incarnation = self._bus.last(worker)
-            if found := incarnation and fetch_state(
+            if post := incarnation and fetch_state(
                 self._bus, self._layout, worker, RoundQuery(incarnation, 0, None, LONE_STATE)
             ):
-                return incarnation, found[1]["state"], found[1]["beat"]
+                return incarnation, post[1]["state"], post[1]["beat"]
         return "", None, None
 
     def _load(self, worker: int, incarnation: str) -> bool:

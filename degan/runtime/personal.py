@@ -51,10 +51,10 @@ def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) ->
     scores = {candidate: sign * comparison.ranking(one)[1].value for candidate, one in rows.items()}
     ahead = [candidate for candidate, score in scores.items() if math.isfinite(score) and score > scores[ALONE]]
     for candidate in sorted(ahead, key=lambda candidate: -scores[candidate]):
-        found = comparison.compared(rows[ALONE], rows[candidate], tick)
-        if isinstance(found, str) or found.doubt:
+        gain = comparison.compared(rows[ALONE], rows[candidate], tick)
+        if isinstance(gain, str) or gain.doubt:
             continue
-        if sign * (found.low + found.high) >= LEAD * (found.high - found.low):
+        if sign * (gain.low + gain.high) >= LEAD * (gain.high - gain.low):
             return candidate
     return ALONE
 

@@ -94,21 +94,21 @@ class PrivateRounds(OnRounds):
         return int(np.clip(np.nan_to_num(shared[STAGE][0]), 0, len(self._site.recipe.stages)))
 
     def _state(self, shared: Vectors) -> State:
-        found, start = {}, 0
+        state, start = {}, 0
         for name, first in self._site.recipe.start().items():
-            found[name] = shared[STATE][start : start + first.size].reshape(first.shape)
+            state[name] = shared[STATE][start : start + first.size].reshape(first.shape)
             start += first.size
         for name, layer in self.layers.items():
-            found[name.partition(".")[2]] = shared[MODEL][layer.part].reshape(layer.shape)
-        return {name: array.astype(np.float64) for name, array in found.items()}
+            state[name.partition(".")[2]] = shared[MODEL][layer.part].reshape(layer.shape)
+        return {name: array.astype(np.float64) for name, array in state.items()}
 
     def _packed(self, model: np.ndarray, stage: int, state: State) -> Vectors:
         """Pack the stage and the state into the shared vectors. Modifies `model` in place."""
         for name, layer in self.layers.items():
             if (tensor := state.get(name.partition(".")[2])) is not None:
                 model[layer.part] = tensor.ravel()
-        beside = np.concatenate([state[name].ravel() for name in self._site.recipe.start()], dtype=np.float32)
-        return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: beside}
+        flat_state = np.concatenate([state[name].ravel() for name in self._site.recipe.start()], dtype=np.float32)
+        return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: flat_state}
 
 
 def check_complete(algorithm: Algorithm, shared: Vectors) -> None:

@@ -68,8 +68,8 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
         from degan.runtime import private_rounds
 
         model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
-        given, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
-        return Rehearsal(given, answer=answer)
+        shared, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
+        return Rehearsal(shared, answer=answer)
     # Built-in algorithms send the same vectors in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)
@@ -140,13 +140,13 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
                 posts_moments = found_in_rounds.learns and found_in_rounds.asked is not None
                 contract.check(driver.algorithm, learner.sizes, found_in_rounds.given, posts_moments)
             return found_in_rounds
-        found = []
+        per_step = []
         for step in range(1, steps + 1):
             nobody.exchanges.clear()
             driver.step(step, stand_in.next_batch)
             driver.state()
-            found.append(list(nobody.exchanges))
-    rehearsal = _alike(mode.algorithm, found)
+            per_step.append(list(nobody.exchanges))
+    rehearsal = _alike(mode.algorithm, per_step)
     if rehearsal == NOTHING and isinstance(driver.algorithm, OnGraph | OnAll):
         raise UsageError(f"{mode.algorithm}: a step exchanges nothing; let it derive from Algorithm to train alone")
     return rehearsal
@@ -176,8 +176,8 @@ def _rounds(
 ) -> Rehearsal:
     """Rehearse rounds with a worker that leads and is its own cohort. Raises UsageError."""
     name = settings.mode.algorithm
-    given = returned(name, "start", shared)
-    found = []
+    sizes = returned(name, "start", shared)
+    per_round = []
     learns = False
     for step in range(1, steps + 1):
         driver.begin(step, next_batch)
@@ -188,7 +188,7 @@ def _rounds(
         asked = driver.ask(shared)
         answer = driver.answer(asked)
         asked_sizes = None if asked is shared else returned(name, "ask", asked)
-        found.append(Rehearsal(given, asked=asked_sizes, answer=returned(name, "answer", answer)))
+        per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned(name, "answer", answer)))
         taken = training.taken.total()
         is_secure = settings.privacy.has_secure_sum
         shared = driver.merge(shared, contract.MeansOnly.alone(settings, answer) if is_secure else _alone(answer))
@@ -197,15 +197,15 @@ def _rounds(
         if step == steps:
             # A mistake here would show only at the first fault.
             driver.on_unmerged()
-        if merged != given:
+        if merged != sizes:
             raise UsageError(
-                f"{name}: start and merge must return the same vectors, but start returns {_listed(given)} and merge "
+                f"{name}: start and merge must return the same vectors, but start returns {_listed(sizes)} and merge "
                 f"{_listed(merged)}"
             )
-        if found[-1] != found[0]:
+        if per_round[-1] != per_round[0]:
             raise UsageError(f"{name}: ask and answer must return the same names and sizes in each round")
         driver.state()
-    return found[0]._replace(learns=learns)
+    return per_round[0]._replace(learns=learns)
 
 
 def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:

@@ -148,10 +148,10 @@ class SumOverSites:
         for worker in workers if self._sees_all or self._passes_on else ():
             holders = self._incarnations if self._passes_on else self._incarnations.keys() & {worker}
             for peer in sorted(holders, key=lambda peer: peer != worker):
-                if worker not in self._terms and (found := self._read(peer, f"{BOARD}.{worker}")):
-                    self._terms[worker] = found[0]
+                if worker not in self._terms and (posted := self._read(peer, f"{BOARD}.{worker}")):
+                    self._terms[worker] = posted[0]
                     if self._passes_on:
-                        self._post(f"{BOARD}.{worker}", found[0], {})
+                        self._post(f"{BOARD}.{worker}", posted[0], {})
         if len(self._terms) < len(workers):
             return None
 
@@ -162,8 +162,8 @@ class SumOverSites:
 
     def _of_a_peer(self) -> Total | None:
         for peer in sorted(self._incarnations):
-            if (found := self._read(peer, BOARD)) and isinstance(terms := found[1].get("terms"), dict):
-                return Total(found[0], {str(seat): str(digest) for seat, digest in terms.items()})
+            if (posted := self._read(peer, BOARD)) and isinstance(terms := posted[1].get("terms"), dict):
+                return Total(posted[0], {str(seat): str(digest) for seat, digest in terms.items()})
         return None
 
     def _keep(self, total: Total) -> None:
@@ -188,13 +188,13 @@ class SumOverSites:
     def _read(self, peer: int, board: str) -> tuple[np.ndarray, dict[str, Any]] | None:
         """The values and the fields of a peer's board; None while they cannot be read. Raises UsageError."""
         try:
-            found = fetch_state(self._bus, self._layout, peer, RoundQuery(self._incarnations[peer], 0, 0, board))
+            state = fetch_state(self._bus, self._layout, peer, RoundQuery(self._incarnations[peer], 0, 0, board))
         except (BusError, MessageError):
             return None
-        if found is None:
+        if state is None:
             return None
 
-        values = found[0][VECTOR].copy().view("<f8")
+        values = state[0][VECTOR].copy().view("<f8")
         if not np.isfinite(values).all():
             raise UsageError(f"{self._summed.what} from worker {peer} are not finite; ask its site to check its data")
-        return values, found[1]
+        return values, state[1]

@@ -313,11 +313,11 @@ class Training:
         weights = resident[0][slice(*section)]
         if self.copies:
             gradient, weights = gradient.clone(), weights.clone()
-        found = correct(gradient, weights, slice(*section))
-        if not isinstance(found, torch.Tensor) or _form(found) != _form(gradient):
-            seen = _form(found) if isinstance(found, torch.Tensor) else f"a {type(found).__name__}"
+        corrected = correct(gradient, weights, slice(*section))
+        if not isinstance(corrected, torch.Tensor) or _form(corrected) != _form(gradient):
+            seen = _form(corrected) if isinstance(corrected, torch.Tensor) else f"a {type(corrected).__name__}"
             raise ValueError(f"the corrected gradient is {seen}; expected {_form(gradient)}, as from self.to_device")
-        return self.guard.zero_unless_usable(found)
+        return self.guard.zero_unless_usable(corrected)
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
         """As `Algorithm.gradient`; zeros if there is no data, or if the gradient cannot be used."""

@@ -143,25 +143,25 @@ class ValidationBoard:
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
-        found: dict[int, bool] = {}
+        is_training: dict[int, bool] = {}
         for server, peers in enumerate(self._bus.servers):
-            found |= dict.fromkeys(peers, False)
+            is_training |= dict.fromkeys(peers, False)
             with contextlib.suppress(BusError):
                 leases = self._bus.leases(server)
-                found |= {
+                is_training |= {
                     peer: one is not None and one.phase in ("training", "leaving") for peer, one in leases.items()
                 }
-        return found
+        return is_training
 
     def _read(self, peer: int, is_live: bool) -> ValidationPost | None:
         """A peer's newest post. For a peer that is gone, reads only an incarnation that this worker has met."""
         try:
             incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
             self._met[peer] = incarnation
-            found = incarnation and fetch_state(
+            state = incarnation and fetch_state(
                 self._bus, self._layout, peer, RoundQuery(incarnation, 0, None, VALIDATION)
             )
-            return msgspec.msgpack.decode(found[1]["post"], type=ValidationPost) if found else None
+            return msgspec.msgpack.decode(state[1]["post"], type=ValidationPost) if state else None
         except (BusError, MessageError, msgspec.MsgspecError, KeyError, TypeError):
             return None
 

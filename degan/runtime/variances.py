@@ -50,9 +50,9 @@ class Variances:
         """Log the first negative variance among the values that were loaded since the last call."""
         is_due = self._is_due
         self._is_due = False
-        if is_due and not self._has_logged and (found := _negative(self._layers)):
+        if is_due and not self._has_logged and (problem := _negative(self._layers)):
             self._has_logged = True
-            self._log(f"{found}; {FIX if self._mode.is_own else OF_PEERS}")
+            self._log(f"{problem}; {FIX if self._mode.is_own else OF_PEERS}")
 
     def check(self) -> None:
         """As `warn`; in the last step also check the network that the run evaluates.
@@ -67,8 +67,8 @@ class Variances:
         if self.is_last_step and self._has_logged and self._mode.is_own:
             networks = self._learner.modules
             shown = AVERAGE if AVERAGE in networks else next(iter(networks))
-            if found := _negative(_with_variances({shown: networks[shown]})):
-                raise UsageError(f"{self._mode.algorithm}: {found}; {FIX}")
+            if problem := _negative(_with_variances({shown: networks[shown]})):
+                raise UsageError(f"{self._mode.algorithm}: {problem}; {FIX}")
 
 
 def _with_variances(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:

@@ -45,7 +45,7 @@ def _color(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
 
 
 def _translation(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
-    found = images
+    shifted = images
     for axis in (2, 3):
         side = images.shape[axis]
         most = round(side * REACH)
@@ -54,9 +54,9 @@ def _translation(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
         shape = [len(images), 1, 1, 1]
         shape[axis] = side
         is_inside = ((places >= 0) & (places < side)).view(shape)
-        chosen = places.clamp(0, side - 1).view(shape).expand_as(found)
-        found = found.gather(axis, chosen) * is_inside
-    return found
+        chosen = places.clamp(0, side - 1).view(shape).expand_as(shifted)
+        shifted = shifted.gather(axis, chosen) * is_inside
+    return shifted
 
 
 def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:

@@ -127,8 +127,8 @@ def _of_pair(settings: Experiment, networks: dict[str, nn.Module], shape: tuple[
     for network, larger in zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes + 1), strict=True):
         grown = larger.state_dict()
         for name, tensor in networks[network].state_dict().items():
-            if found := tuple(axis for axis, size in enumerate(tensor.shape) if size != grown[name].shape[axis]):
-                axes[f"{network}.{name}"] = found
+            if grown_axes := tuple(axis for axis, size in enumerate(tensor.shape) if size != grown[name].shape[axis]):
+                axes[f"{network}.{name}"] = grown_axes
     return axes
 
 
@@ -163,8 +163,8 @@ def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | 
         with evaluating(network):
             plain = logits_with([])
             for names in candidates:
-                found = logits_with(names)
-                if (found - plain.roll(1, 1)).abs().max() < 0.01 * (found - plain).abs().max():
+                permuted = logits_with(names)
+                if (permuted - plain.roll(1, 1)).abs().max() < 0.01 * (permuted - plain).abs().max():
                     return {f"{CLASSIFIER}.{name}": (0,) for name in names}
     finally:
         network.load_state_dict(kept, strict=False)

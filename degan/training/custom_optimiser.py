@@ -209,14 +209,14 @@ class CustomOptimiser(Descent):
     def _closure(self) -> Callable[[], torch.Tensor]:
         """A closure for the loss on the newest batch. It keeps an algorithm's gradient correction, as a linear term."""
         flat = self._flat
-        given, start = flat.gradient.clone(), flat.values.data.clone()
+        corrected, start = flat.gradient.clone(), flat.values.data.clone()
         added: torch.Tensor | None = None
 
         def closure() -> torch.Tensor:
             nonlocal added
             loss = self._backward()[0]
             if added is None:
-                added = given - flat.gradient
+                added = corrected - flat.gradient
             flat.gradient.add_(added)
             return loss + added @ (flat.values.data - start)
 
@@ -292,23 +292,23 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
         raise UsageError(f"your optimiser is a {type(make).__name__}, not a function; {fix}")
     trained = {one: name for name, one in network.named_parameters() if one.requires_grad}
     first = next(iter(inspect.signature(make).parameters), "")
-    given = network if first in (*MODELS, "self") else list(trained)
-    found = user_code.call("optimiser", lambda: make(given, **({RATE: rate} if _takes_rate(make) else {})))
-    is_configured = isinstance(found, ConfiguredOptimiser)
-    found, schedulers = found if is_configured else (found, [])
+    argument = network if first in (*MODELS, "self") else list(trained)
+    result = user_code.call("optimiser", lambda: make(argument, **({RATE: rate} if _takes_rate(make) else {})))
+    is_configured = isinstance(result, ConfiguredOptimiser)
+    result, schedulers = result if is_configured else (result, [])
 
-    if not isinstance(found, torch.optim.Optimizer):
-        what = "nothing" if found is None else f"a {type(found).__name__}"
+    if not isinstance(result, torch.optim.Optimizer):
+        what = "nothing" if result is None else f"a {type(result).__name__}"
         why = f"returns {what}; return one torch.optim optimiser, and set a schedule with optimiser.schedule"
         raise user_code.refusal("optimiser", make, why)
-    if not is_configured and any("initial_lr" in group for group in found.param_groups):
+    if not is_configured and any("initial_lr" in group for group in result.param_groups):
         user_code.warn(
             "degan does not step the scheduler in your optimiser; set optimiser.schedule and warm_up instead"
         )
         # The scheduler has already set the rate of its first step, which is 0 in a warm-up.
-        for group in found.param_groups:
+        for group in result.param_groups:
             group[RATE] = group.get("max_lr", group.get("initial_lr", group[RATE]))
-    stepped = {one for group in found.param_groups for one in group["params"]}
+    stepped = {one for group in result.param_groups for one in group["params"]}
     if not stepped <= set(network.parameters()) or stepped.isdisjoint(trained):
         why = "does not hold the model's trainable parameters; pass its argument on to the optimiser"
         raise user_code.refusal("optimiser", make, why)
@@ -317,7 +317,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
             "still sent. Freeze them with requires_grad_(False)"
         )
-    return ConfiguredOptimiser(found, schedulers)
+    return ConfiguredOptimiser(result, schedulers)
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:

@@ -34,9 +34,9 @@ def pick_device(name: str, place: int = 0) -> torch.device:
     if name == "cpu":
         return torch.device(name)
 
-    found = accelerators()
+    available = accelerators()
     kind, _, index = ("cuda" if name == "auto" else name).partition(":")
-    fitting = [one for one in found if one.type == kind and (not index or one.index == int(index))]
+    fitting = [one for one in available if one.type == kind and (not index or one.index == int(index))]
     if fitting:
         return fitting[place % len(fitting)]
     if name == "auto":

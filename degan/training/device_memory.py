@@ -31,11 +31,11 @@ def cause_of(error: BaseException) -> str:
     """The start of torch's message if the error is a device running out of memory, even in user code; else ""."""
     if isinstance(error, DeviceMemoryError):
         return ""
-    found = error.__context__ if isinstance(error, UsageError) else error
+    original = error.__context__ if isinstance(error, UsageError) else error
     # Not every backend raises torch.OutOfMemoryError.
-    if not isinstance(found, RuntimeError) or "out of memory" not in str(found):
+    if not isinstance(original, RuntimeError) or "out of memory" not in str(original):
         return ""
-    return ". ".join(str(found).splitlines()[0].split(". ")[:3]).rstrip(".")
+    return ". ".join(str(original).splitlines()[0].split(". ")[:3]).rstrip(".")
 
 
 def explained(doing: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:

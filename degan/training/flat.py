@@ -334,11 +334,11 @@ class Flat(Group):
     def take_gradient_back(self) -> None:
         """Turn all gradients back into views, after user code that may have called `zero_grad` and `backward`."""
         for place in self._places:
-            found = place.parameter.grad
-            if found is None or found.is_sparse or found.data_ptr() != place.gradient.data_ptr():
+            current = place.parameter.grad
+            if current is None or current.is_sparse or current.data_ptr() != place.gradient.data_ptr():
                 place.gradient.zero_()
-                if found is not None:
-                    place.gradient.add_(found.detach())
+                if current is not None:
+                    place.gradient.add_(current.detach())
                 place.parameter.grad = place.gradient.detach()
 
     def freeze(self, is_frozen: bool) -> None:

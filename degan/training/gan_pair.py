@@ -158,16 +158,16 @@ class GanPair(GradientLearner):
         networks = self._networks_in(section)
         assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
         if DISCRIMINATOR not in networks and self._pending is not None:
-            found = self._generator_again(*self._pending)
+            metrics = self._generator_again(*self._pending)
         elif isinstance(batch, Batches):
-            found = self._accumulated(networks, batch.pieces)
+            metrics = self._accumulated(networks, batch.pieces)
         else:
-            found = self._pass(networks, batch if DISCRIMINATOR in networks else None)
+            metrics = self._pass(networks, batch if DISCRIMINATOR in networks else None)
 
         for name in networks:
             self.clip(self._trained[name])
         self._batches += GENERATOR in networks
-        return self._answer(section, found)
+        return self._answer(section, metrics)
 
     @property
     def _is_adversarial(self) -> bool:
@@ -210,10 +210,10 @@ class GanPair(GradientLearner):
         self._pending = pieces, self._latents.get_state()
         # The generator's own section makes the same fakes again, and updates its running statistics then.
         before = [(group, group.statistics()) for group in (self.generator, self.generator.local)]
-        found = mean_over(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
+        metrics = mean_over(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
         for group, statistics in before:
             group.load_statistics(statistics)
-        return found
+        return metrics
 
     def _generator_again(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
         self._pending = None

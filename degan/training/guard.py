@@ -83,12 +83,12 @@ class NonFiniteGuard:
         for local in self._learner.local_gradients():
             is_fine &= _largest(local) < LARGEST
         zeroed, self._was_zeroed = self._was_zeroed, []
-        found = torch.stack([one.float() for one in (is_fine, largest, *losses.values(), *zeroed)]).tolist()
+        values = torch.stack([one.float() for one in (is_fine, largest, *losses.values(), *zeroed)]).tolist()
 
-        if dropped := int(sum(found[2 + len(losses) :])):
+        if dropped := int(sum(values[2 + len(losses) :])):
             self.counts["own_not_finite"] += dropped
-        self.largest = found[1] if found[0] else 0.0
-        return dict(zip(losses, found[2:], strict=False)), bool(found[0])
+        self.largest = values[1] if values[0] else 0.0
+        return dict(zip(losses, values[2:], strict=False)), bool(values[0])
 
     def zero_unless_usable(self, gradient: torch.Tensor) -> torch.Tensor:
         """Zero an unusable gradient on an accelerator; skipping the step would need a second synchronisation."""

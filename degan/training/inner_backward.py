@@ -93,8 +93,8 @@ def _recorded(loss: Loss, model: nn.Module, batch: Any) -> tuple[torch.Tensor, l
 
 
 def _has_gradient(model: nn.Module) -> torch.Tensor:
-    found = [one.grad.to_dense().any() for one in model.parameters() if one.grad is not None]
-    return torch.stack(found).any() if found else torch.tensor(False)
+    are_nonzero = [one.grad.to_dense().any() for one in model.parameters() if one.grad is not None]
+    return torch.stack(are_nonzero).any() if are_nonzero else torch.tensor(False)
 
 
 def _contained(passes: list[_InnerPass], value: torch.Tensor) -> list[_InnerPass]:

@@ -43,16 +43,16 @@ class KeptState:
 
     def saved(self) -> Kept:
         """Copy the state to the CPU. Raises UsageError: a state has a value that only pickle could save."""
-        found = []
+        states = []
         for one in self.objects:
             try:
-                found.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
+                states.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
             except TypeError as error:
                 raise UsageError(f"keep: the state of your {type(one).__name__} {error}") from None
         # As an array, which is far quicker to save than 625 numbers.
         version, words, gauss = random.getstate()
         generators = [(version, np.array(words), gauss), np.random.get_state(), exchange(generators_of(self._device))]
-        return [*found, state_tree.flatten(generators)]
+        return [*states, state_tree.flatten(generators)]
 
     def load(self, kept: Kept) -> None:
         """The inverse of `saved`. Raises UsageError: the state was saved from different objects."""

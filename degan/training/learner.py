@@ -245,7 +245,7 @@ class GradientLearner(Learner):
         A fingerprint is a position-weighted sum of a tensor's first values, rounded so that other CPUs agree. Tensors
         of only zeros or only ones, as in a new BatchNorm, are left out.
         """
-        found = {}
+        fingerprints = {}
         for network, flat in self._trained.items():
             for name, tensor in self._untrained(flat).items():
                 if name in flat.local_names:
@@ -254,9 +254,9 @@ class GradientLearner(Learner):
                 values = (torch.view_as_real(values).reshape(-1) if values.is_complex() else values).double()
                 if not (values == 0).all() and not (values == 1).all():
                     total = values.nan_to_num(0.0, 1.0, -1.0) @ torch.linspace(1, 2, len(values), dtype=torch.float64)
-                    found[f"{network}.{name}"] = float(f"{total:.3g}")
-        named = {f"{UNTRAINED} {name})": figure for name, figure in list(found.items())[:NAMED]}
-        rest = list(found.values())[NAMED:]
+                    fingerprints[f"{network}.{name}"] = float(f"{total:.3g}")
+        named = {f"{UNTRAINED} {name})": figure for name, figure in list(fingerprints.items())[:NAMED]}
+        rest = list(fingerprints.values())[NAMED:]
         # This metadata is sent to every worker, and must stay small.
         return named | ({f"{UNTRAINED} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
 
@@ -271,11 +271,11 @@ class GradientLearner(Learner):
     @property
     def layers(self) -> dict[str, tuple[int, ...]]:
         """As `shapes`, by the names in a checkpoint; a tied tensor has its first name."""
-        found: dict[nn.Parameter, str] = {}
+        names: dict[nn.Parameter, str] = {}
         for network, flat in self._trained.items():
             for place in flat.places:
-                found.setdefault(place.parameter, f"{network}.{place.name}")
-        return dict(zip(found.values(), self.shapes, strict=True))
+                names.setdefault(place.parameter, f"{network}.{place.name}")
+        return dict(zip(names.values(), self.shapes, strict=True))
 
     @property
     def rate(self) -> float:
@@ -289,13 +289,13 @@ class GradientLearner(Learner):
         An entirely local network has no vectors.
         """
         shared = {name: flat for name, flat in self._trained.items() if name not in self.local_networks}
-        found = {name: flat.size for name, flat in shared.items()}
-        found |= {f"{name}.{BUFFERS}": flat.statistics_size for name, flat in shared.items()}
+        sizes = {name: flat.size for name, flat in shared.items()}
+        sizes |= {f"{name}.{BUFFERS}": flat.statistics_size for name, flat in shared.items()}
         for name in shared:
-            found |= {f"{name}.{moment}": size for moment, size in self._optimisers[name].sizes.items()}
+            sizes |= {f"{name}.{moment}": size for moment, size in self._optimisers[name].sizes.items()}
         if (average := self._flats.get(AVERAGE)) is not None and not average.is_empty:
-            found |= {AVERAGE: average.size, f"{AVERAGE}.{BUFFERS}": average.statistics_size}
-        return found
+            sizes |= {AVERAGE: average.size, f"{AVERAGE}.{BUFFERS}": average.statistics_size}
+        return sizes
 
     # --- one step ---------------------------------------------------------------------------------
 
@@ -303,13 +303,13 @@ class GradientLearner(Learner):
         """The names of the networks that a section covers."""
         if isinstance(section, NetworkSection):
             return [section.network]
-        found = []
+        names = []
         begin = 0
         for name, flat in self._trained.items():
             if section[0] <= begin and begin + flat.size <= section[1]:
-                found.append(name)
+                names.append(name)
             begin += flat.size
-        return found
+        return names
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         """The gradient of a section at the current parameters, and the losses by name.
@@ -412,8 +412,8 @@ class GradientLearner(Learner):
         """All running statistics, including local ones; on a GPU, as a tensor on that device."""
         if self._is_on_cpu and not self._has_statistics:
             return _NOTHING
-        found = self._statistics_of(self._groups)
-        return to_numpy(found) if self._is_on_cpu else found
+        statistics = self._statistics_of(self._groups)
+        return to_numpy(statistics) if self._is_on_cpu else statistics
 
     def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
         """Undo a pass whose gradient cannot be used: load a `snapshot`, and discard the local gradients."""
@@ -489,9 +489,9 @@ class GradientLearner(Learner):
 
     def _counters(self) -> Counters:
         """The step counts of the EMA, the optimisers and BatchNorm."""
-        found = {APPLIED: self._applied} if AVERAGE in self._flats else {}
-        found |= {name: self._optimisers[name].steps for name in self._trained}
-        return found | {name: int(buffer) for name, buffer in self._counter_buffers()}
+        counts = {APPLIED: self._applied} if AVERAGE in self._flats else {}
+        counts |= {name: self._optimisers[name].steps for name in self._trained}
+        return counts | {name: int(buffer) for name, buffer in self._counter_buffers()}
 
     @staticmethod
     def _network_of_counter(name: str) -> str:

@@ -171,21 +171,21 @@ class Loader:
             self._ahead = self._start(shard, number)
 
         began_s = time.perf_counter()
-        found = self._await(began_s + TIMEOUT_S)
+        result = self._await(began_s + TIMEOUT_S)
         # More workers would not bring the first batch sooner.
         self.wait_s += 0.0 if is_first else time.perf_counter() - began_s
         self._next = number + 1
 
-        if isinstance(found, _Failure):
+        if isinstance(result, _Failure):
             self.close()
             assert self._batches is not None, "loader workers read them"
             with TURN:
                 self._batches.read(number, indices)
-            cause = found.cause.partition("\n")[0]
+            cause = result.cause.partition("\n")[0]
             raise DataError(f"data.num_workers: a batch fails only in a loader worker ({cause}); {IN_THIS_PROCESS}")
-        if found.number != number:
+        if result.number != number:
             raise DataError(f"data.num_workers: a batch was lost on its way from a loader worker; {IN_THIS_PROCESS}")
-        return found.batch
+        return result.batch
 
     def _await(self, deadline_s: float) -> _Numbered | _Failure:
         """The next result of the loader workers. Raises DataError: one of them has ended, or the timeout expired."""

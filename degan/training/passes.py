@@ -99,5 +99,5 @@ class Passes:
 
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         """The inverse of `state`, ignoring other keys; a missing scale is reinitialised."""
-        found = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
-        self._scales = {name: LossScale(*one.to(self._device)) for name, one in found.items() if self.is_scaled}
+        saved = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
+        self._scales = {name: LossScale(*one.to(self._device)) for name, one in saved.items() if self.is_scaled}

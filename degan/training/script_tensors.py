@@ -99,15 +99,15 @@ class Layout(NamedTuple):
 
 def networks_of(model: object) -> dict[str, nn.Module]:
     """The networks of `degan.rounds` by name, without their wrappers. Raises UsageError."""
-    given: Mapping[Any, Any] = model if isinstance(model, Mapping) else {CLASSIFIER: model}
-    if not given:
+    networks: Mapping[Any, Any] = model if isinstance(model, Mapping) else {CLASSIFIER: model}
+    if not networks:
         raise UsageError("model: the dict is empty; give at least one network")
-    for name, network in given.items():
+    for name, network in networks.items():
         if not isinstance(network, nn.Module):
             raise UsageError(f"model: expected a torch.nn.Module or a dict of them, found {type(network).__name__}")
         if not isinstance(name, str) or not name.isidentifier():
             raise UsageError(f"model: the name {name!r} of a network must be an identifier, such as 'generator'")
-    return {name: unwrapped(network) for name, network in given.items()}
+    return {name: unwrapped(network) for name, network in networks.items()}
 
 
 def unwrapped(module: nn.Module) -> nn.Module:

@@ -231,13 +231,13 @@ def of_network(
     if not any(isinstance(one, Standardise) for one in network.modules()):
         return None
 
-    found = Standardisers(settings, network, local, run)
-    if found.shared and (why := settings.why_no_sums):
+    standardisers = Standardisers(settings, network, local, run)
+    if standardisers.shared and (why := settings.why_no_sums):
         raise SettingsError(
-            f"{why}, which degan.Standardise needs; choose another mode, or name {next(iter(found.shared))} in "
+            f"{why}, which degan.Standardise needs; choose another mode, or name {next(iter(standardisers.shared))} in "
             "keep_local for each site's own statistics"
         )
-    return found
+    return standardisers
 
 
 # --- the total in a worker's folder ---------------------------------------------------------------------

@@ -84,20 +84,20 @@ def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
 
 def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, ...]) -> Task:
     """The task of an experiment. Raises UsageError: a custom model has no loss, or the loss takes other arguments."""
-    given = custom_of(network).loss
-    if settings.has_epsilon and (given is not None or custom_of(network).optimiser is not None):
+    user_loss = custom_of(network).loss
+    if settings.has_epsilon and (user_loss is not None or custom_of(network).optimiser is not None):
         raise UsageError("privacy.epsilon: degan cannot account for your loss or optimiser; leave these out")
     if settings.is_discriminant:
-        if given is not None or custom_of(network).optimiser is not None:
+        if user_loss is not None or custom_of(network).optimiser is not None:
             raise UsageError(
                 "your loss or optimiser would not be used; set classifier.fine_tune: true, or leave it out"
             )
         return Task(_nothing, ("c_loss", "accuracy"))
-    if given is not None:
-        loss = counted_once(loss_of(settings, given), given)
-        if isinstance(given, nn.Module) and any(one.requires_grad for one in given.parameters()):
+    if user_loss is not None:
+        loss = counted_once(loss_of(settings, user_loss), user_loss)
+        if isinstance(user_loss, nn.Module) and any(one.requires_grad for one in user_loss.parameters()):
             user_code.warn("your loss's parameters are not trained; make it a layer of the model, and call it there")
-        backward = functools.partial(_backward, given, itertools.count())
+        backward = functools.partial(_backward, user_loss, itertools.count())
         return Task(lambda model, batch: (loss(model, batch),), (TRAIN_LOSS,), backward)
     if isinstance(settings.classifier, MatrixFactorisation):
         return Task(_ratings, ("c_loss", "rmse"))
@@ -135,23 +135,23 @@ def loss_of(settings: Experiment, given: Callable[..., Any]) -> OfBatch:
     function = of_batch(settings, "loss", given)
 
     def loss(model: nn.Module, batch: Any) -> torch.Tensor:
-        found = function(model, batch)
-        if isinstance(found, Mapping) and "loss" in found:
-            if others := [key for key, one in found.items() if key != "loss" and _is_scalar(one)]:
+        result = function(model, batch)
+        if isinstance(result, Mapping) and "loss" in result:
+            if others := [key for key, one in result.items() if key != "loss" and _is_scalar(one)]:
                 user_code.warn(f"degan records your loss alone; compute {', '.join(map(str, others))} as metrics")
-            found = found["loss"]
-        elif getattr(found, "loss", None) is not None:
-            found = found.loss
-        if not isinstance(found, torch.Tensor):
-            what = "nothing" if found is None else f"a {type(found).__name__}"
+            result = result["loss"]
+        elif getattr(result, "loss", None) is not None:
+            result = result.loss
+        if not isinstance(result, torch.Tensor):
+            what = "nothing" if result is None else f"a {type(result).__name__}"
             fix = "return the loss as a tensor, without .item()"
-            if isinstance(found, Mapping | tuple | list):
+            if isinstance(result, Mapping | tuple | list):
                 fix = 'return the loss alone, or as {"loss": loss}; a Hugging Face model needs its labels for a loss'
             raise user_code.refusal("loss", given, f"returns {what}, not a scalar tensor; {fix}")
-        if found.numel() != 1:
-            shape = " x ".join(map(str, found.shape))
+        if result.numel() != 1:
+            shape = " x ".join(map(str, result.shape))
             raise user_code.refusal("loss", given, f"returns {shape} values, not a scalar; reduce them with .mean()")
-        return found.reshape(()) if found.dim() else found
+        return result.reshape(()) if result.dim() else result
 
     return loss
 
@@ -251,11 +251,11 @@ def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool
 
 def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
     """A batch as a task gets it: for a raw dataset the collated batch, else `(samples, labels)`."""
-    given = batch.samples if is_raw else batch
+    contents = batch.samples if is_raw else batch
     if device.type == "cpu":
-        return given
+        return contents
     try:
-        return moved(given, device)
+        return moved(contents, device)
     except TypeError as error:
         # mps has no float64.
         raise UsageError(

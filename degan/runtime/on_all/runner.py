@@ -268,8 +268,8 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         return arrays | own | self.driver.state(), values
 
     def stats(self) -> dict[str, Any]:
-        found = self._exchange.stats()
-        return found | {
+        stats = self._exchange.stats()
+        return stats | {
             "full_exchange_bytes": self._steps * 4 * self._learner.size,
-            "dropped": self._training.guard.dropped(found["dropped"]),
+            "dropped": self._training.guard.dropped(stats["dropped"]),
         }

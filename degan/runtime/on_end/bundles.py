@@ -206,8 +206,8 @@ class Bundles:
     def _marks(self, bus: Bus) -> dict[int, str]:
         """In a study: the other sites that have published a bundle, each with that incarnation."""
         settings = self._context.settings
-        found = final_model.marks(bus, settings) if settings.security.study else {}
-        return {peer: incarnation for peer, incarnation in found.items() if peer != bus.worker}
+        marks = final_model.marks(bus, settings) if settings.security.study else {}
+        return {peer: incarnation for peer, incarnation in marks.items() if peer != bus.worker}
 
     def gather(self, bus: Bus, incarnations: dict[int, str]) -> None:
         """Read the bundles of the others, or only some of them if this worker is asked to stop.
@@ -275,11 +275,11 @@ class Bundles:
 
     def _take(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
         """Fetch a worker's bundle; None if it is not published yet. Raises BusError, MessageError, BundleError."""
-        found = fetch_state(bus, self._on_board, peer, RoundQuery(incarnation, 0, None, BOARD))
+        state = fetch_state(bus, self._on_board, peer, RoundQuery(incarnation, 0, None, BOARD))
         context = self._context
-        if found is None:
+        if state is None:
             return None
-        return Bundle.checked(peer, *found, self._layout.sizes, _classes(context), _channels(context))
+        return Bundle.checked(peer, *state, self._layout.sizes, _classes(context), _channels(context))
 
     # --- for the algorithm --------------------------------------------------------------------
 

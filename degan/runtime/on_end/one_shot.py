@@ -105,8 +105,8 @@ class OneShotRunner(EndRunner):
         pair = pair_of(settings, learner, 0)
         if pair is None:
             return super().layout_of(settings, learner, rehearsal)
-        given = rehearsal.given | {AVERAGE: names.size_of(pair.sizes, names.of_average(pair.sizes))}
-        return BundleLayout(given, learner.sizes | pair.sizes, (learner.size, learner.statistics().size))
+        sizes = rehearsal.given | {AVERAGE: names.size_of(pair.sizes, names.of_average(pair.sizes))}
+        return BundleLayout(sizes, learner.sizes | pair.sizes, (learner.size, learner.statistics().size))
 
     def restore(self, step: int, arrays: Arrays, values: dict[str, Any]) -> int:
         if step and self._beside is not None:

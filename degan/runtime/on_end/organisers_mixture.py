@@ -66,13 +66,13 @@ def _of_bundle(
     mode: AtTheEnd,
 ) -> tuple[Vectors, float]:
     """A site's generator, and its number of samples. Raises BundleError, MessageError."""
-    given = {names.AVERAGE: names.size_of(learner.sizes, names.of_average(learner.sizes))}
-    layout = BundleLayout(given, learner.sizes, (learner.size, learner.statistics().size))
+    sizes = {names.AVERAGE: names.size_of(learner.sizes, names.of_average(learner.sizes))}
+    layout = BundleLayout(sizes, learner.sizes, (learner.size, learner.statistics().size))
     on_board = layout.on_board(fingerprint, mode)
     channels = form.sample_shape[0] if len(form.sample_shape) == 3 else 0
 
-    found = read_state(on_board, left.posted, on_board.kinds, BufferPool())
-    bundle = Bundle.checked(left.worker, *found, layout.sizes, form.classes, channels)
+    state = read_state(on_board, left.posted, on_board.kinds, BufferPool())
+    bundle = Bundle.checked(left.worker, *state, layout.sizes, form.classes, channels)
     return bundle.vectors, sum(bundle.counts)
 
 

@@ -161,10 +161,10 @@ class EndRunner(AloneRunner):
             self._training.end()
 
     def stats(self) -> dict[str, Any]:
-        found = super().stats()
+        stats = super().stats()
         if self.bus is not None:
-            found |= {"sent_bytes": self.bus.sent_bytes, "received_bytes": self.bus.received_bytes}
-        return found | {"dropped": self._training.guard.dropped(self.bundles.counts), "wait_s": self.bundles.wait_s}
+            stats |= {"sent_bytes": self.bus.sent_bytes, "received_bytes": self.bus.received_bytes}
+        return stats | {"dropped": self._training.guard.dropped(self.bundles.counts), "wait_s": self.bundles.wait_s}
 
     def close(self) -> None:
         if self._meeting is not None:

@@ -137,8 +137,8 @@ class Averages:
         self.round = round
         weights = self._learner.parameters((0, self._learner.size))
         for name, channel in self._channels.items():
-            nothing = channel.parts(np.zeros(self._found.given[name], np.float32)).values
-            known = weights if name == MODEL else nothing
+            zeros = channel.parts(np.zeros(self._found.given[name], np.float32)).values
+            known = weights if name == MODEL else zeros
             channel.begin(known, round, saved)
 
     # --- an exchange --------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class Averages:
         graph, me = self._graph, self._me
         receivers = [*graph.readers(me, self.round), *([me] if noise.own_noise else [])]
         weights = {receiver: graph.weights(receiver, self.round)[me] for receiver in receivers}
-        hidden = {
+        noised = {
             name: self._channels[name].release.cancelling(step, index, weights, parts.values)
             for name, parts in own.items()
         }
@@ -232,9 +232,9 @@ class Averages:
             if receiver != me:
                 vectors: dict[str, np.ndarray] = {}
                 for name, parts in own.items():
-                    vectors |= self._channels[name].whole(parts._replace(values=hidden[name][receiver]))
+                    vectors |= self._channels[name].whole(parts._replace(values=noised[name][receiver]))
                 self._states.post(self.round, vectors, to=receiver)
-        own = {name: parts._replace(values=hidden[name].get(me, parts.values)) for name, parts in own.items()}
+        own = {name: parts._replace(values=noised[name].get(me, parts.values)) for name, parts in own.items()}
         return own, {name: parts.values for name, parts in own.items()}
 
     def _take(self, step: int, own: dict[str, VectorParts], public: dict[str, np.ndarray]) -> Received:
@@ -298,10 +298,10 @@ class Averages:
         return state_to_send(self._settings, self._learner, self.given, self.state()) or ({}, {})
 
     def state(self) -> dict[str, np.ndarray]:
-        found = self._balance.state()
+        arrays = self._balance.state()
         for channel in self._channels.values():
-            found |= channel.state()
-        return found
+            arrays |= channel.state()
+        return arrays
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:
         if kind_of(self._mode.share) != "full":

@@ -128,14 +128,14 @@ class Channel:
 
     def state(self) -> Vectors:
         """The vectors for a checkpoint."""
-        found = {f"{SHARED}{self._prefix}{name}": vector for name, vector in self._sharing.state().items()}
+        arrays = {f"{SHARED}{self._prefix}{name}": vector for name, vector in self._sharing.state().items()}
         if self.release.last_noise is not None:
-            found[self._prefix + "noise"] = self.release.last_noise
+            arrays[self._prefix + "noise"] = self.release.last_noise
         if self.release.known is not None:
-            found[self._prefix + KNOWN] = self.release.known
+            arrays[self._prefix + KNOWN] = self.release.known
         if self.release.seen is not None:
-            found[self._prefix + SEEN] = self.release.seen
-        return found
+            arrays[self._prefix + SEEN] = self.release.seen
+        return arrays
 
     # --- one round ----------------------------------------------------------------------------
 

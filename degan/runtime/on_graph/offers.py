@@ -90,16 +90,16 @@ def parcels_of(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str
     A vector that has a network's name and size, such as `generator.0`, is split into that network's parts: a codec
     treats the running statistics and the optimiser state separately from the weights.
     """
-    found = {}
+    parcels = {}
     for name, size in given.items():
         if name == DETAILS:
             continue
-        found[name] = {name: size}
+        parcels[name] = {name: size}
         for has_moments in (True, False):
             parts = names.of_network(learner.sizes, names.network_of(name), has_moments)
             if parts and names.size_of(learner.sizes, parts) == size:
-                found[name] = {part: learner.sizes[part] for part in parts}
-    return found
+                parcels[name] = {part: learner.sizes[part] for part in parts}
+    return parcels
 
 
 def codecs_of(settings: Experiment, parcels: Mapping[str, Mapping[str, int]]) -> dict[str, Codec]:

@@ -152,22 +152,22 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     def open(cls, context: Context) -> GraphRunner:
         settings, worker = context.settings, context.worker
         graph = graph_of(settings)
-        found = rehearse(settings, context.learner)
-        received_bytes = 4 * sum(found.given.values()) * len(graph.neighbours(worker, 1))
-        recorder = recorder_of(settings, worker, context.home, received_bytes, context.log, found.exchanges)
-        if recorder is not None and MODEL not in found.given:
+        rehearsal = rehearse(settings, context.learner)
+        received_bytes = 4 * sum(rehearsal.given.values()) * len(graph.neighbours(worker, 1))
+        recorder = recorder_of(settings, worker, context.home, received_bytes, context.log, rehearsal.exchanges)
+        if recorder is not None and MODEL not in rehearsal.given:
             name = settings.mode.algorithm
             raise UsageError(f"mode.record: records only a vector named {MODEL}, and {name} sends none; leave it out")
 
         near = graph.acquaintances(worker)
         later = [peer for peer in graph.ever(worker) if peer not in near]
-        return cls(context, connect(context, near, later), graph, found, recorder)
+        return cls(context, connect(context, near, later), graph, rehearsal, recorder)
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         """The rounds that a worker's boards keep, and the state for one joiner."""
-        found = rehearse(settings, learner)
-        return _needs(settings, learner, graph_of(settings), found)
+        rehearsal = rehearse(settings, learner)
+        return _needs(settings, learner, graph_of(settings), rehearsal)
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
@@ -184,11 +184,11 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     def new_way(self, recorder: Recorder | None) -> GraphTransport:
         """Create the transport for the kind of exchange that the algorithm uses."""
-        settings, learner, graph, found = self._settings, self._learner, self.graph, self.rehearsal
-        if found.is_offered:
+        settings, learner, graph, rehearsal = self._settings, self._learner, self.graph, self.rehearsal
+        if rehearsal.is_offered:
             offers.check(settings)
-            return Offers(settings, learner, graph, found, self.bus, self.attack)
-        return Averages(settings, learner, graph, self._gap, found, self._me, self.attack, recorder)
+            return Offers(settings, learner, graph, rehearsal, self.bus, self.attack)
+        return Averages(settings, learner, graph, self._gap, rehearsal, self._me, self.attack, recorder)
 
     @functools.cached_property
     def _gap(self) -> float | None:
@@ -326,10 +326,10 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         return self.driver.state() | self.way.state(), {}
 
     def stats(self) -> dict[str, Any]:
-        found = self.way.stats(self._states.stats())
-        return found | {
-            "dropped": self._training.guard.dropped(found["dropped"]),
-            "exchange_s": self._exchange_s - found["wait_s"],
+        stats = self.way.stats(self._states.stats())
+        return stats | {
+            "dropped": self._training.guard.dropped(stats["dropped"]),
+            "exchange_s": self._exchange_s - stats["wait_s"],
         }
 
     def close(self) -> None:

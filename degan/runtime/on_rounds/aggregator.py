@@ -163,9 +163,9 @@ class RobustAggregator(PlainAggregator):
         self._rule = robust.build(self._mode.reduce, self._mode.byzantine)
 
     def _mean(self, name: str) -> np.ndarray:
-        given = self._found.given
-        is_shared = given.get(name) == self._found.answer[name]
-        centre = names.split(self._shared, given, given)[name] if is_shared else np.float32(0)
+        sizes = self._found.given
+        is_shared = sizes.get(name) == self._found.answer[name]
+        centre = names.split(self._shared, sizes, sizes)[name] if is_shared else np.float32(0)
         changes = [self._vectors(worker)[name] - centre for worker in self.counted]
         if self._mode.reduce == "clipped_mean":
             return np.asarray(centre + robust.clipped_mean(changes, weights=list(self._weights.values())))

@@ -36,12 +36,12 @@ class Announcements:
         Raises:
             DesertedError: `are_too_few` says that no leader can begin the round.
         """
-        found = self._await(lambda newest: _since(step, newest), f"the start of round {step}", are_too_few)
-        if found is None and are_too_few is not None and self._rounds.leader() != self._me:
+        announced = self._await(lambda newest: _since(step, newest), f"the start of round {step}", are_too_few)
+        if announced is None and are_too_few is not None and self._rounds.leader() != self._me:
             raise DesertedError(f"too few sites are here for round {step}")
-        if found is not None:
-            self.note_leader(*found)
-        return found
+        if announced is not None:
+            self.note_leader(*announced)
+        return announced
 
     def await_end(self, step: int, tried: PeerMessage | None) -> Announced | None:
         """Wait for the result of `_end_of`, other than the unusable one in `tried`; None if this worker leads."""
@@ -78,7 +78,7 @@ class Announcements:
             wanted: called with the newest announcement in force; returns the awaited announcement, if it has arrived.
             is_off: returns True to end the wait without an announcement.
         """
-        found: list[Announced] = []
+        matches: list[Announced] = []
         unanswered: list[PeerMessage] = []
         first_s = self._link.settings.bus.lease_s if self._link.has_reminders else math.inf
         reminders = Reminders(self._me, first_s, self._rounds.session.send)
@@ -86,13 +86,13 @@ class Announcements:
         def look() -> bool:
             newest = self._rounds.newest()
             announced = wanted(newest)
-            found[:] = [announced] if announced else []
-            unanswered[:] = [newest[1]] if newest and not found and reminders.is_due(newest[1]) else []
-            if not found:
+            matches[:] = [announced] if announced else []
+            unanswered[:] = [newest[1]] if newest and not matches and reminders.is_due(newest[1]) else []
+            if not matches:
                 self._check_line(newest)
             if is_off is not None and is_off():
                 return True
-            return bool(found or unanswered) or self._rounds.leader() == self._me or self._shared.is_wanted()
+            return bool(matches or unanswered) or self._rounds.leader() == self._me or self._shared.is_wanted()
 
         def describe() -> str:
             leader = self._rounds.leader()
@@ -107,7 +107,7 @@ class Announcements:
             for announcement in unanswered:
                 reminders.send(announcement)
             self._rounds.roster.until(look, describe)
-        return found[0] if found else None
+        return matches[0] if matches else None
 
     def _check_line(self, newest: Announced | None) -> None:
         """Raises LeaseExpiredError if this worker has led alone while isolated, and is now far ahead of the leader."""

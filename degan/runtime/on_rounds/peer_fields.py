@@ -35,21 +35,21 @@ def counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[
     Raises:
         MessageError: a counter is missing or impossible.
     """
-    found = {name: extras.get(name, -1.0) for name in names}
-    if any(not 0 <= count < MAX_COUNT for count in found.values()):
+    counts = {name: extras.get(name, -1.0) for name in names}
+    if any(not 0 <= count < MAX_COUNT for count in counts.values()):
         raise MessageError("malformed", f"{what} cannot be used")
-    return {name: int(count) for name, count in found.items()}
+    return {name: int(count) for name, count in counts.items()}
 
 
 def plain_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
     """Keep only the valid values of a worker's peer info: `samples`, and `histogram` over the classes."""
-    found: dict[str, Any] = {}
+    valid: dict[str, Any] = {}
     if is_count(peer_info.get("samples")):
-        found["samples"] = peer_info["samples"]
+        valid["samples"] = peer_info["samples"]
     histogram = peer_info.get("histogram")
     if isinstance(histogram, list) and len(histogram) <= MAX_CLASSES and all(map(is_count, histogram)):
-        found["histogram"] = histogram
-    return found
+        valid["histogram"] = histogram
+    return valid
 
 
 def mean_losses(messages: dict[int, PeerMessage], names: Sequence[str]) -> dict[str, float]:

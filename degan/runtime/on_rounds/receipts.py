@@ -52,9 +52,9 @@ class Receipts:
         return {FIELD: list(self.rounds)} if self.rounds else {}
 
     def _of(self, fields: Mapping[str, Any]) -> list[int] | None:
-        found = fields.get(FIELD)
-        is_valid = isinstance(found, list) and len(found) == len(self.rounds) and all(map(is_count, found))
-        return found if is_valid else None
+        rounds = fields.get(FIELD)
+        is_valid = isinstance(rounds, list) and len(rounds) == len(self.rounds) and all(map(is_count, rounds))
+        return rounds if is_valid else None
 
     def adopt(self, fields: Mapping[str, Any], round: int) -> None:
         """Adopt an announcement's receipts for the shared vectors of `round`, which may predate the announcement."""

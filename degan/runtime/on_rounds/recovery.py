@@ -97,10 +97,10 @@ def digest_of(model: np.ndarray) -> str:
 
 def version_of(message: PeerMessage) -> Version:
     """The version of the model in an announcement. Raises MessageError."""
-    found = message.fields.get("model")
-    if not isinstance(found, list) or len(found) != 2 or not all(map(is_count, found)):
+    version = message.fields.get("model")
+    if not isinstance(version, list) or len(version) != 2 or not all(map(is_count, version)):
         raise MessageError("malformed", f"round {message.round} names no model")
-    return found[0], found[1]
+    return version[0], version[1]
 
 
 def join(
@@ -134,7 +134,7 @@ def join(
     leadership, roster = rounds.leadership, rounds.roster
     leadership.raise_term(start.term)
     tried: PeerMessage | None = None
-    found: tuple[int, PeerMessage] | None = None
+    announcement: tuple[int, PeerMessage] | None = None
     until_s = time.monotonic() + patience_s
 
     def is_left_alone() -> bool:
@@ -152,14 +152,14 @@ def join(
         return newest if newest[1].round >= start.furthest - 1 or time.monotonic() >= until_s else None
 
     def look() -> bool:
-        nonlocal found
-        found = announced()
-        return found is not None or (rounds.leader() is None if may_lead else is_left_alone())
+        nonlocal announcement
+        announcement = announced()
+        return announcement is not None or (rounds.leader() is None if may_lead else is_left_alone())
 
     while True:
         roster.until(look, lambda: "a leader's next round")
-        if found:
-            sender, received = found
+        if announcement:
+            sender, received = announcement
             tried = received
             try:
                 catch_up(sender, received)

@@ -193,8 +193,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     @classmethod
     def open(cls, context: Context) -> RoundsRunner:
-        found = rehearse(context.settings, context.learner)
-        return cls(context, connect(context, peers_of(context.settings, context.worker)), found)
+        rehearsal = rehearse(context.settings, context.learner)
+        return cls(context, connect(context, peers_of(context.settings, context.worker)), rehearsal)
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
@@ -270,11 +270,11 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._next_batch = next_batch
         self.meeting.lease.progress(step)
         self._swaps.give(step)
-        found = self._announcements.await_start(step, None if self._sites is None else self._are_too_few)
+        announced = self._announcements.await_start(step, None if self._sites is None else self._are_too_few)
         self._swaps.take()
-        if found is None:
+        if announced is None:
             return self._leader.lead(step, next_batch)
-        sender, message = found
+        sender, message = announced
         if message.kind != "round_start" or message.round > step:
             return {}  # This worker is behind: continue with the newest round.
         losses = self._member.follow(sender, message, next_batch)
@@ -322,12 +322,12 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     def _share_model(self, step: int) -> bool:
         tried: PeerMessage | None = None
         while True:
-            found = self._announcements.await_end(step, tried)
-            if found is None:
+            announced = self._announcements.await_end(step, tried)
+            if announced is None:
                 self._announcements.publish_end(step, step)
                 self._rounds.session.drain()
                 return True
-            sender, received = found
+            sender, received = announced
             if received.round > step:
                 self._log(f"too late for the model of round {step}; skipping its checkpoint and evaluation")
                 return False
@@ -401,12 +401,12 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     # --- statistics and checkpoints ---------------------------------------------------------------
 
     def stats(self) -> dict[str, Any]:
-        found = self._rounds.stats()
-        return found | {
-            "dropped": self._training.guard.dropped(found["dropped"]),
+        stats = self._rounds.stats()
+        return stats | {
+            "dropped": self._training.guard.dropped(stats["dropped"]),
             "exchange_s": 0.0,
             **self._state.stats(),
-            "late": found["dropped"].get("late", 0),
+            "late": stats["dropped"].get("late", 0),
             "predicted_sent_bytes": self._link.predicted.sent_bytes,
             "predicted_received_bytes": self._link.predicted.received_bytes,
             **self._swaps.stats(),

@@ -76,9 +76,9 @@ class HeldVectors:
 
     def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
         """Concatenate the vectors that a method has returned. Raises UsageError: they differ from the rehearsal's."""
-        if (found := returned(self._name, method, vectors)) != sizes:
+        if (actual := returned(self._name, method, vectors)) != sizes:
             raise UsageError(
-                f"{self._name}.{method}: returned {sizes} at first, and now {found}; return the same names and sizes"
+                f"{self._name}.{method}: returned {sizes} at first, and now {actual}; return the same names and sizes"
             )
         parts = [vectors[name] for name in sizes]
         # Only a `zero_copy` algorithm promises not to change what it has returned.
@@ -337,13 +337,13 @@ class SharedVectors(HeldVectors):
         self.model = vectors[MODEL]
         self.version = version
         self.steps = steps
-        found = Vectors()
+        loaded = Vectors()
         sizes = self._learner.sizes
         if SMOOTH in vectors:
-            found |= names.split(vectors[SMOOTH], sizes, self._average_names)
+            loaded |= names.split(vectors[SMOOTH], sizes, self._average_names)
         if MOMENTS in vectors:
-            found |= names.split(vectors[MOMENTS], sizes, self._moment_names)
-        self._learner.load(found, counts)
+            loaded |= names.split(vectors[MOMENTS], sizes, self._moment_names)
+        self._learner.load(loaded, counts)
 
     # --- a successor --------------------------------------------------------------------------
 
@@ -393,6 +393,6 @@ class SharedVectors(HeldVectors):
 
     def give(self) -> int:
         """Send this worker's model to the workers that wait for it; returns their number."""
-        given = self._recall.give(self.model)
-        self._predicted.add(sent_bytes=given * self._bytes[MODEL])
-        return given
+        count = self._recall.give(self.model)
+        self._predicted.add(sent_bytes=count * self._bytes[MODEL])
+        return count

@@ -257,8 +257,8 @@ class Swaps:
 
     def _send(self, peer: int, round: int, extras: dict[str, float]) -> None:
         vectors, counts = self._learner.state(self._names)
-        said = {name: float(count) for name, count in counts.items()}
-        self._rounds.session.send(peer, SWAP, round, names.joined(vectors), said | extras)
+        count_extras = {name: float(count) for name, count in counts.items()}
+        self._rounds.session.send(peer, SWAP, round, names.joined(vectors), count_extras | extras)
         self._predicted.add(sent_bytes=self._bytes)
 
     def _load(self, message: PeerMessage) -> None:

@@ -115,14 +115,14 @@ class MaskedSumOverSites(SumOverSites):
 
     def _read_term(self, peer: int, digest: str) -> np.ndarray | None:
         try:
-            found = fetch_state(
+            state = fetch_state(
                 self._bus, self._masked_layout, peer, RoundQuery(self._incarnations[peer], 0, None, BOARD)
             )
         except (BusError, MessageError):
             return None
-        if found is None or found[1].get("cards") != digest:
+        if state is None or state[1].get("cards") != digest:
             return None
-        return found[0][VECTOR].view("<u4").reshape(LIMBS, -1)
+        return state[0][VECTOR].view("<u4").reshape(LIMBS, -1)
 
     def _of_a_peer(self) -> Total | None:
         total = super()._of_a_peer()
