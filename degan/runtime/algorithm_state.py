@@ -107,7 +107,7 @@ class AlgorithmState:
             return AttributeForm("long", subclass=subclass), np.frombuffer(hex(value).encode(), np.uint8).copy()
         if not kind or (array := np.asarray(value)).dtype.kind not in "biufc":
             raise UsageError(
-                f"{self._name}.{name} is a {type(value).__name__}, and a checkpoint keeps arrays and numbers; "
+                f"{self._name}.{name} is a {type(value).__name__}, but a checkpoint keeps arrays and numbers only; "
                 f"make it one of these, or call it _{name} if a resumed run may reinitialise it"
             )
         form = AttributeForm(kind, array.dtype.str, array.shape, "F" if np.isfortran(array) else "C", subclass)

@@ -94,7 +94,7 @@ def open_bus(
         needs_all=begin_with(settings) is None,
     )
     if outgoing.has_noise(settings) and settings.deals_samples:
-        log("with noise the workers send no digest of their dataset, so they cannot check that all have the same")
+        log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")
     gate: Bus = Gate(bus, settings, home)
     return _with_faults(gate, settings) if VARIABLE in os.environ else gate
 

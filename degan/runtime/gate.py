@@ -108,7 +108,7 @@ class Gate:
 
     def __getattr__(self, name: str) -> Any:
         if name not in HARMLESS:
-            raise AttributeError(f"{name} of the bus is not known to send nothing; add it to degan.runtime.gate")
+            raise AttributeError(f"the gate does not forward the bus attribute {name}; add it to degan.runtime.gate")
         return getattr(self._bus, name)
 
     def _pass(self, kind: str, receiver: str, payload: Buffer, header_bytes: int = 0) -> None:

@@ -136,7 +136,7 @@ class Writes:
         if (place.code, place.line) not in self._logged:
             self._logged.add((place.code, place.line))
             where = f"{Path(place.code.co_filename).name}, line {place.line}"
-            self._log(f"{where} writes into the networks; a function that is to leave them alone needs a .copy()")
+            self._log(f"{where} writes into the networks; if that is not intended, pass a .copy()")
 
 
 def _bits(values: np.ndarray) -> np.ndarray:

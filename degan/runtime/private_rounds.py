@@ -38,10 +38,10 @@ def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
     """Return the differentially private training procedure for this learner's network."""
     if isinstance(settings.model, PrivateGenerator):
         generator = learner.modules[GENERATOR]
-        assert isinstance(generator, Generator), "the settings name it"
+        assert isinstance(generator, Generator), "a PrivateGenerator config builds a Generator"
         return GeneratorRecipe(settings.model, generator)
     classifier = learner.modules[CLASSIFIER]
-    assert isinstance(classifier, PrivateNetwork), "the settings allow no other network an epsilon"
+    assert isinstance(classifier, PrivateNetwork), "privacy.epsilon requires a PrivateNetwork classifier"
     return ClassifierRecipe(classifier)
 
 
@@ -113,9 +113,9 @@ class PrivateRounds(OnRounds):
 
 def check_complete(algorithm: Algorithm, shared: Vectors) -> None:
     """Check after the last round that all stages have run. Raises UsageError: too many rounds were void."""
-    assert isinstance(algorithm, PrivateRounds), "the run has an epsilon"
+    assert isinstance(algorithm, PrivateRounds), "privacy.epsilon selects PrivateRounds"
     if missing := algorithm.missing_stages(shared):
         raise UsageError(
-            f"the model is not complete: {missing} rounds of its recipe lack the answers of all sites; continue with "
+            f"the model is not complete: {missing} stages remain, because not every site answered; continue with "
             f"{resume_option()} --set run.steps={algorithm.t + missing + SPARE_ROUNDS}"
         )

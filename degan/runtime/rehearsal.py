@@ -148,7 +148,10 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
             per_step.append(list(nobody.exchanges))
     rehearsal = _alike(mode.algorithm, per_step)
     if rehearsal == NOTHING and isinstance(driver.algorithm, OnGraph | OnAll):
-        raise UsageError(f"{mode.algorithm}: a step exchanges nothing; let it derive from Algorithm to train alone")
+        raise UsageError(
+            f"{mode.algorithm}: a step exchanges nothing; add an exchange, or subclass Algorithm directly to train "
+            "without communication"
+        )
     return rehearsal
 
 

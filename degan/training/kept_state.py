@@ -60,7 +60,8 @@ class KeptState:
         before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
         if before != now:
             raise UsageError(
-                f"keep: the checkpoint has [{', '.join(before)}], the script has [{', '.join(now)}]; keep the same"
+                f"keep: the checkpoint has [{', '.join(before)}], the script has [{', '.join(now)}]; keep the same "
+                "objects in the same order"
             )
         for one, (kind, state) in zip(self.objects, states, strict=True):
             try:

@@ -33,5 +33,5 @@ def unscaled(values: np.ndarray, exponent: float) -> np.ndarray:
         ValueError: no float32 has such an exponent.
     """
     if not abs(exponent) <= MAX_EXPONENT:
-        raise ValueError(f"an exponent of {exponent}")
+        raise ValueError(f"an exponent of {exponent} is out of range for float32")
     return np.ldexp(values, -int(exponent)) if exponent else values

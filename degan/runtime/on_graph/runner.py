@@ -286,7 +286,9 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
         """As `OnGraph.exchange`."""
         if self._exchanges == self.rehearsal.exchanges:
-            raise ValueError(f"too many exchanges: every step must have the {self.rehearsal.exchanges} of the first")
+            raise ValueError(
+                f"too many exchanges: every step must make as many as the first step did ({self.rehearsal.exchanges})"
+            )
         began = time.monotonic()
         step = self.driver.algorithm.t
         index = self._exchanges

@@ -91,6 +91,6 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
         for network in dict.fromkeys(names.network_of(one) for one in trained if learner[one]):
             if network not in shared:
                 raise UsageError(
-                    f"{name}.start does not share the {network}, which {but} the final model would have one site's; "
-                    "share it, or name it in keep_local"
+                    f"{name}.start does not share the {network}, which {but} the final model would reveal one site's "
+                    f"{network}; share it, or name it in keep_local"
                 )

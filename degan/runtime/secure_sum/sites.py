@@ -67,7 +67,7 @@ class Sites:
         try:
             card = msgspec.msgpack.decode(packed, type=Card)
             if card.seat != self.keyring.seats[worker]:
-                raise RefusedError("its card names another seat")
+                raise RefusedError("its card (signed public keys) is for a different seat")
             self.keyring.verify(card)
             self._cards[worker, incarnation] = card
         except (RefusedError, UntrustedError, msgspec.MsgspecError, TypeError) as error:
