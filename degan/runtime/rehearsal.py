@@ -25,7 +25,7 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
 from degan.training.protocol import Learner
 
-# The number of steps for a small model; a large one gets as many as add up to about `VALUES` values.
+# The number of steps for a small model; a large model gets about `VALUES / size` steps.
 STEPS, VALUES = 8, 20_000_000
 
 Sizes = dict[str, int]
@@ -35,11 +35,11 @@ class Rehearsal(NamedTuple):
     """The vectors that an algorithm sends.
 
     Attributes:
-        given: the vectors of an exchange, the shared ones of rounds, or those at the end: number of values by name.
-        exchanges: in one step.
-        is_direct: whether each neighbour gets vectors of its own.
-        is_offered: whether a vector travels only when it has changed.
-        asked: the vectors that a cohort gets; None where these are the shared ones.
+        given: the sizes, by name, of the vectors of an exchange, the shared vectors of rounds, or the final bundle.
+        exchanges: the number of exchanges per step.
+        is_direct: whether each neighbour is sent different vectors.
+        is_offered: whether a vector is sent only when it has changed.
+        asked: the vectors that a cohort gets; None if it gets the shared vectors.
         answer: the vectors of an answer.
         learns: whether the leader takes steps of its own optimiser as it merges the answers.
     """
@@ -58,19 +58,19 @@ NOTHING = Rehearsal({}, exchanges=0)
 
 
 def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
-    """The vectors that the algorithm of the settings sends, with the networks of a learner.
+    """Dry-run the configured algorithm with the sizes of a learner's networks, to find the vectors that it sends.
 
     Raises:
-        UsageError: the algorithm fails, or does not send the same in each step.
+        UsageError: the algorithm fails, or does not send the same vectors in each step.
     """
     if settings.has_epsilon:
         # A recipe declares its sums, and is never run without a ledger.
         from degan.runtime import private_rounds
 
         model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
-        given, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
-        return Rehearsal(given, answer=answer)
-    # Built-in algorithms send the same in each step.
+        shared, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
+        return Rehearsal(shared, answer=answer)
+    # Built-in algorithms send the same vectors in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)
 
@@ -106,7 +106,7 @@ class NoPeers(AllExchange, GraphExchange):
 
         if not callable(each):
             raise ValueError("each vector needs a name, as in exchange(model=self.model)")
-        # As in a run, the neighbours' vectors come first, and then our own.
+        # As in a real run, the neighbours' vectors come first, and then our own.
         sizes_of(each(1))
         own = each(0)
         self.exchanges.append(Rehearsal(sizes_of(own), is_direct=True))
@@ -140,20 +140,23 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
                 posts_moments = found_in_rounds.learns and found_in_rounds.asked is not None
                 contract.check(driver.algorithm, learner.sizes, found_in_rounds.given, posts_moments)
             return found_in_rounds
-        found = []
+        per_step = []
         for step in range(1, steps + 1):
             nobody.exchanges.clear()
             driver.step(step, stand_in.next_batch)
             driver.state()
-            found.append(list(nobody.exchanges))
-    rehearsal = _alike(mode.algorithm, found)
+            per_step.append(list(nobody.exchanges))
+    rehearsal = _alike(mode.algorithm, per_step)
     if rehearsal == NOTHING and isinstance(driver.algorithm, OnGraph | OnAll):
-        raise UsageError(f"{mode.algorithm}: a step exchanges nothing; let it derive from Algorithm to train alone")
+        raise UsageError(
+            f"{mode.algorithm}: a step exchanges nothing; add an exchange, or subclass Algorithm directly to train "
+            "without communication"
+        )
     return rehearsal
 
 
 def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
-    """The exchanges of each step, which must be the same ones. Raises UsageError."""
+    """Check that all steps make the same exchanges, and summarise them. Raises UsageError."""
     for number, exchanges in enumerate(steps, start=1):
         if len(exchanges) != len(steps[0]):
             raise UsageError(
@@ -174,10 +177,10 @@ def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
 def _rounds(
     driver: Driver, training: Training, settings: Experiment, shared: Any, next_batch: Callable[[], Batch], steps: int
 ) -> Rehearsal:
-    """The rounds of a worker that leads, and is its own cohort. Raises UsageError."""
+    """Rehearse rounds with a worker that leads and is its own cohort. Raises UsageError."""
     name = settings.mode.algorithm
-    given = returned(name, "start", shared)
-    found = []
+    sizes = returned(name, "start", shared)
+    per_round = []
     learns = False
     for step in range(1, steps + 1):
         driver.begin(step, next_batch)
@@ -188,7 +191,7 @@ def _rounds(
         asked = driver.ask(shared)
         answer = driver.answer(asked)
         asked_sizes = None if asked is shared else returned(name, "ask", asked)
-        found.append(Rehearsal(given, asked=asked_sizes, answer=returned(name, "answer", answer)))
+        per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned(name, "answer", answer)))
         taken = training.taken.total()
         is_secure = settings.privacy.has_secure_sum
         shared = driver.merge(shared, contract.MeansOnly.alone(settings, answer) if is_secure else _alone(answer))
@@ -197,19 +200,19 @@ def _rounds(
         if step == steps:
             # A mistake here would show only at the first fault.
             driver.on_unmerged()
-        if merged != given:
+        if merged != sizes:
             raise UsageError(
-                f"{name}: start and merge must return the same vectors, but start returns {_listed(given)} and merge "
+                f"{name}: start and merge must return the same vectors, but start returns {_listed(sizes)} and merge "
                 f"{_listed(merged)}"
             )
-        if found[-1] != found[0]:
+        if per_round[-1] != per_round[0]:
             raise UsageError(f"{name}: ask and answer must return the same names and sizes in each round")
         driver.state()
-    return found[0]._replace(learns=learns)
+    return per_round[0]._replace(learns=learns)
 
 
 def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:
-    """Some steps, and the end of a worker that gets no vectors from others. Raises UsageError."""
+    """Rehearse a few steps and the final exchange, without vectors from other workers. Raises UsageError."""
     found: list[Sizes] = []
     for step in range(1, steps + 1):
         driver.step(step, next_batch)

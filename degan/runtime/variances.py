@@ -1,8 +1,9 @@
-"""The check that an algorithm has not made a running variance of BatchNorm negative.
+"""Checks that an algorithm has not made a running variance of BatchNorm negative.
 
 `self.model` ends with the running statistics. A mean of variances is a variance, but momentum or any other
 extrapolation can cross zero. Training does not read them, so the losses look fine while every evaluation is NaN. Later
-steps may make the variance positive again, so it is logged at once, and an error only in the result of the last step.
+steps may make the variance positive again, so it is logged at once, and is an error only in the result of the last
+step.
 """
 
 from __future__ import annotations
@@ -49,15 +50,15 @@ class Variances:
         """Log the first negative variance among the values that were loaded since the last call."""
         is_due = self._is_due
         self._is_due = False
-        if is_due and not self._has_logged and (found := _negative(self._layers)):
+        if is_due and not self._has_logged and (problem := _negative(self._layers)):
             self._has_logged = True
-            self._log(f"{found}; {FIX if self._mode.is_own else OF_PEERS}")
+            self._log(f"{problem}; {FIX if self._mode.is_own else OF_PEERS}")
 
     def check(self) -> None:
         """As `warn`; in the last step also check the network that the run evaluates.
 
-        A built-in algorithm only averages variances. There the cause is a peer or a codec, and a peer must not be able
-        to stop this worker.
+        A built-in algorithm only averages variances. In that case the cause is a peer or a codec, and a peer must not
+        be able to stop this worker.
 
         Raises:
             UsageError: a custom algorithm has left a variance with which that network gives NaN.
@@ -66,8 +67,8 @@ class Variances:
         if self.is_last_step and self._has_logged and self._mode.is_own:
             networks = self._learner.modules
             shown = AVERAGE if AVERAGE in networks else next(iter(networks))
-            if found := _negative(_with_variances({shown: networks[shown]})):
-                raise UsageError(f"{self._mode.algorithm}: {found}; {FIX}")
+            if problem := _negative(_with_variances({shown: networks[shown]})):
+                raise UsageError(f"{self._mode.algorithm}: {problem}; {FIX}")
 
 
 def _with_variances(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:

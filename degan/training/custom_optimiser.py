@@ -1,11 +1,11 @@
 """The user's `torch.optim` optimiser behind the interface of the built-in ones.
 
-It steps the network's own parameters, which are views of the learner's vector. Its state has two forms:
+It steps the network's own parameters, which are views of the learner's vector. Its state is exported in two forms:
 
 * for a checkpoint, exactly: tensors, and a JSON tree of all else (`saved`, `restore`), so that nothing is pickled;
 * for a peer, such as a worker that joins: one float32 vector of the shared parameters' state (`read`, `write`). A trial
-  step shows its layout. An optimiser with a closure has a history that grows, and no such vector. Neither does one that
-  cannot take the trial step, because it reads what a backward pass leaves, such as per-sample gradients.
+  step reveals its layout. An optimiser with a closure has a growing history, and no such vector. Nor has one that
+  cannot take the trial step because it reads the results of a backward pass, such as per-sample gradients.
 
 With a scheduler both forms also have the number of steps taken.
 """
@@ -55,20 +55,21 @@ class _StateField(NamedTuple):
 
 
 class CustomOptimiser(Descent):
-    """The optimiser of the user's function, for the shared and the local parameters of a network.
+    """The optimiser that the user's function returns, for the shared and the local parameters of a network.
 
     Args:
-        make: takes the trainable parameters, or the model if its parameter is called so; and `lr` if it requires that.
+        make: takes the trainable parameters, or the model if its first parameter is named like one; also `lr` if
+            required.
         flat: the network.
-        rate: `optimiser.lr`. The learning rates of the groups are scaled by `self.rate` over this.
-        backward: computes the gradient of the newest batch again, and gives the loss first; for L-BFGS.
+        rate: `optimiser.lr`. The learning rates of the groups are scaled by `self.rate / rate`.
+        backward: computes the gradient of the newest batch again, and returns the metrics, the loss first; for L-BFGS.
         before: an earlier optimiser of the same function and network, to avoid another trial step. Its schedule
             continues.
 
     Attributes:
         needs_closure: whether a step computes more gradients of its own.
         needs_backward: whether a step fails without a backward pass before it.
-        taken, epoch_steps: the steps so far, and those of one epoch; the clock of the schedulers.
+        taken, epoch_steps: the steps so far, and the steps per epoch; the clock of the schedulers.
 
     Raises:
         UsageError: the function fails, or does not return an optimiser of this network.
@@ -189,7 +190,7 @@ class CustomOptimiser(Descent):
 
     @contextlib.contextmanager
     def _gradients(self) -> Iterator[None]:
-        """The gradients as the optimiser needs them; local parameters have none after their one step."""
+        """Present the gradients as the optimiser needs them; local parameters have none once they have stepped."""
         hidden = [] if self._flat.has_gradient else self._local
         sparse = self._parameters + self._local if self._is_sparse else []
         # An optimiser that computes its own gradients replaces the views with them.
@@ -206,16 +207,16 @@ class CustomOptimiser(Descent):
                 parameter.grad = gradient
 
     def _closure(self) -> Callable[[], torch.Tensor]:
-        """The loss on the newest batch. An algorithm's gradient correction is kept, as a linear term."""
+        """A closure for the loss on the newest batch. It keeps an algorithm's gradient correction, as a linear term."""
         flat = self._flat
-        given, start = flat.gradient.clone(), flat.values.data.clone()
+        corrected, start = flat.gradient.clone(), flat.values.data.clone()
         added: torch.Tensor | None = None
 
         def closure() -> torch.Tensor:
             nonlocal added
             loss = self._backward()[0]
             if added is None:
-                added = given - flat.gradient
+                added = corrected - flat.gradient
             flat.gradient.add_(added)
             return loss + added @ (flat.values.data - start)
 
@@ -269,7 +270,7 @@ class CustomOptimiser(Descent):
             raise user_code.refusal("optimiser", self._make, f"cannot be saved: its state {error}") from None
 
     def restore(self, tensors: dict[str, torch.Tensor]) -> None:
-        """The inverse of `saved`; the learning rates stay those of the function. Raises ValueError, KeyError."""
+        """The inverse of `saved`; keeps the user's learning rates. Raises ValueError, KeyError."""
         state = state_tree.unflatten(tensors)
         kind = state.pop("kind")
         rates = [group.get(RATE) for group in self._inner.param_groups]
@@ -283,7 +284,7 @@ class CustomOptimiser(Descent):
 
 
 def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> ConfiguredOptimiser:
-    """A new optimiser from the user's function. Raises UsageError."""
+    """Create an optimiser with the user's function. Raises UsageError."""
     fix = "write def optimiser(parameters): return torch.optim.AdamW(parameters)"
     if isinstance(make, torch.optim.Optimizer):
         raise UsageError(f"your optimiser is an instance, which cannot hold the workers' parameters; {fix}")
@@ -291,23 +292,23 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
         raise UsageError(f"your optimiser is a {type(make).__name__}, not a function; {fix}")
     trained = {one: name for name, one in network.named_parameters() if one.requires_grad}
     first = next(iter(inspect.signature(make).parameters), "")
-    given = network if first in (*MODELS, "self") else list(trained)
-    found = user_code.call("optimiser", lambda: make(given, **({RATE: rate} if _takes_rate(make) else {})))
-    is_configured = isinstance(found, ConfiguredOptimiser)
-    found, schedulers = found if is_configured else (found, [])
+    argument = network if first in (*MODELS, "self") else list(trained)
+    result = user_code.call("optimiser", lambda: make(argument, **({RATE: rate} if _takes_rate(make) else {})))
+    is_configured = isinstance(result, ConfiguredOptimiser)
+    result, schedulers = result if is_configured else (result, [])
 
-    if not isinstance(found, torch.optim.Optimizer):
-        what = "nothing" if found is None else f"a {type(found).__name__}"
+    if not isinstance(result, torch.optim.Optimizer):
+        what = "nothing" if result is None else f"a {type(result).__name__}"
         why = f"returns {what}; return one torch.optim optimiser, and set a schedule with optimiser.schedule"
         raise user_code.refusal("optimiser", make, why)
-    if not is_configured and any("initial_lr" in group for group in found.param_groups):
+    if not is_configured and any("initial_lr" in group for group in result.param_groups):
         user_code.warn(
             "degan does not step the scheduler in your optimiser; set optimiser.schedule and warm_up instead"
         )
-        # It has set the rate of its first step, which is 0 in a warm-up.
-        for group in found.param_groups:
+        # The scheduler has already set the rate of its first step, which is 0 in a warm-up.
+        for group in result.param_groups:
             group[RATE] = group.get("max_lr", group.get("initial_lr", group[RATE]))
-    stepped = {one for group in found.param_groups for one in group["params"]}
+    stepped = {one for group in result.param_groups for one in group["params"]}
     if not stepped <= set(network.parameters()) or stepped.isdisjoint(trained):
         why = "does not hold the model's trainable parameters; pass its argument on to the optimiser"
         raise user_code.refusal("optimiser", make, why)
@@ -316,7 +317,7 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
             "still sent. Freeze them with requires_grad_(False)"
         )
-    return ConfiguredOptimiser(found, schedulers)
+    return ConfiguredOptimiser(result, schedulers)
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:

@@ -21,17 +21,17 @@ Result = TypeVar("Result")
 
 
 class Passes:
-    """The passes of some networks. Without mixed precision and channels-last weights they add nothing to torch's.
+    """Runs the passes of some networks. Without mixed precision and channels-last weights, it just calls torch.
 
     Args:
         networks: as in `ChannelsLast`.
 
     Attributes:
-        dtype: of autocast; None without mixed precision.
+        dtype: the autocast dtype; None without mixed precision.
         is_scaled: whether losses are scaled.
 
     Raises:
-        UsageError: the device does not have the precision.
+        UsageError: the device does not support the precision.
     """
 
     def __init__(self, networks: Sequence[nn.Module], optimiser: Optimiser, device: torch.device):
@@ -62,10 +62,10 @@ class Passes:
         gradients: Sequence[torch.Tensor],
         run: Callable[[torch.Tensor], object] = torch.Tensor.backward,
     ) -> None:
-        """The backward pass of a loss.
+        """Run the backward pass of a loss.
 
         Args:
-            name: of the loss's scale.
+            name: the name of the loss scale to use.
             gradients: the tensors into which the pass accumulates.
             run: runs the pass.
         """
@@ -99,5 +99,5 @@ class Passes:
 
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         """The inverse of `state`, ignoring other keys; a missing scale is reinitialised."""
-        found = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
-        self._scales = {name: LossScale(*one.to(self._device)) for name, one in found.items() if self.is_scaled}
+        saved = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
+        self._scales = {name: LossScale(*one.to(self._device)) for name, one in saved.items() if self.is_scaled}

@@ -18,7 +18,7 @@ MAX_EXPONENT = 163
 
 
 def scaled(values: np.ndarray) -> tuple[np.ndarray, int]:
-    """The values times 2^exponent, float32, and the exponent: 0 for zeros, and where a value is not finite."""
+    """The values times 2^exponent, float32, and the exponent: 0 if all are zero or any is not finite."""
     largest = float(np.abs(values).max(initial=0.0))
     if not largest or not np.isfinite(largest):
         return values, 0
@@ -33,5 +33,5 @@ def unscaled(values: np.ndarray, exponent: float) -> np.ndarray:
         ValueError: no float32 has such an exponent.
     """
     if not abs(exponent) <= MAX_EXPONENT:
-        raise ValueError(f"an exponent of {exponent}")
+        raise ValueError(f"an exponent of {exponent} is out of range for float32")
     return np.ldexp(values, -int(exponent)) if exponent else values

@@ -1,7 +1,7 @@
 """A task: the loss that a network learns, the metrics that judge it, and its optimiser.
 
-Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace theirs, and
-take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of `(inputs, targets)`.
+Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace the built-in
+ones, and take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of `(inputs, targets)`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Task(NamedTuple):
 
     Attributes:
         step: returns the loss of a batch, then the step's other metrics.
-        figures: the names of these in stats.jsonl.
+        figures: the names of the loss and these metrics in stats.jsonl.
         backward: computes the gradient of such a loss.
     """
 
@@ -63,7 +63,7 @@ class Custom(NamedTuple):
 
 
 def custom_of(network: nn.Module) -> Custom:
-    """The user's functions for this network; where one is missing, the network's method of Lightning's name."""
+    """The user's functions for this network; a missing one defaults to the network's Lightning method."""
     loss, metrics, optimiser = lightning.functions(network)
     return Custom(
         loss=_given_or("loss", loss),
@@ -84,20 +84,20 @@ def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
 
 def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, ...]) -> Task:
     """The task of an experiment. Raises UsageError: a custom model has no loss, or the loss takes other arguments."""
-    given = custom_of(network).loss
-    if settings.has_epsilon and (given is not None or custom_of(network).optimiser is not None):
+    user_loss = custom_of(network).loss
+    if settings.has_epsilon and (user_loss is not None or custom_of(network).optimiser is not None):
         raise UsageError("privacy.epsilon: degan cannot account for your loss or optimiser; leave these out")
     if settings.is_discriminant:
-        if given is not None or custom_of(network).optimiser is not None:
+        if user_loss is not None or custom_of(network).optimiser is not None:
             raise UsageError(
                 "your loss or optimiser would not be used; set classifier.fine_tune: true, or leave it out"
             )
         return Task(_nothing, ("c_loss", "accuracy"))
-    if given is not None:
-        loss = counted_once(loss_of(settings, given), given)
-        if isinstance(given, nn.Module) and any(one.requires_grad for one in given.parameters()):
+    if user_loss is not None:
+        loss = counted_once(loss_of(settings, user_loss), user_loss)
+        if isinstance(user_loss, nn.Module) and any(one.requires_grad for one in user_loss.parameters()):
             user_code.warn("your loss's parameters are not trained; make it a layer of the model, and call it there")
-        backward = functools.partial(_backward, given, itertools.count())
+        backward = functools.partial(_backward, user_loss, itertools.count())
         return Task(lambda model, batch: (loss(model, batch),), (TRAIN_LOSS,), backward)
     if isinstance(settings.classifier, MatrixFactorisation):
         return Task(_ratings, ("c_loss", "rmse"))
@@ -131,27 +131,27 @@ def _backward(given: Callable[..., Any], passes: Iterator[int], loss: torch.Tens
 
 
 def loss_of(settings: Experiment, given: Callable[..., Any]) -> OfBatch:
-    """The user's loss as a function that gives a scalar tensor, or raises UsageError."""
+    """Wrap the user's loss in a function that returns a scalar tensor, or raises UsageError."""
     function = of_batch(settings, "loss", given)
 
     def loss(model: nn.Module, batch: Any) -> torch.Tensor:
-        found = function(model, batch)
-        if isinstance(found, Mapping) and "loss" in found:
-            if others := [key for key, one in found.items() if key != "loss" and _is_scalar(one)]:
+        result = function(model, batch)
+        if isinstance(result, Mapping) and "loss" in result:
+            if others := [key for key, one in result.items() if key != "loss" and _is_scalar(one)]:
                 user_code.warn(f"degan records your loss alone; compute {', '.join(map(str, others))} as metrics")
-            found = found["loss"]
-        elif getattr(found, "loss", None) is not None:
-            found = found.loss
-        if not isinstance(found, torch.Tensor):
-            what = "nothing" if found is None else f"a {type(found).__name__}"
+            result = result["loss"]
+        elif getattr(result, "loss", None) is not None:
+            result = result.loss
+        if not isinstance(result, torch.Tensor):
+            what = "nothing" if result is None else f"a {type(result).__name__}"
             fix = "return the loss as a tensor, without .item()"
-            if isinstance(found, Mapping | tuple | list):
+            if isinstance(result, Mapping | tuple | list):
                 fix = 'return the loss alone, or as {"loss": loss}; a Hugging Face model needs its labels for a loss'
             raise user_code.refusal("loss", given, f"returns {what}, not a scalar tensor; {fix}")
-        if found.numel() != 1:
-            shape = " x ".join(map(str, found.shape))
+        if result.numel() != 1:
+            shape = " x ".join(map(str, result.shape))
             raise user_code.refusal("loss", given, f"returns {shape} values, not a scalar; reduce them with .mean()")
-        return found.reshape(()) if found.dim() else found
+        return result.reshape(()) if result.dim() else result
 
     return loss
 
@@ -174,10 +174,10 @@ def of_batch(settings: Experiment, name: str, given: Callable[..., Any]) -> OfBa
 
 
 def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Callable[[Any, Any], Any] | None:
-    """The user's `loss` or `metrics` as a function of outputs and targets; None for the other form.
+    """The user's `loss` or `metrics` as a function of outputs and targets; None for the `(model, batch)` form.
 
     Raises:
-        UsageError: it is of neither form.
+        UsageError: it has neither signature.
     """
     if name == "metrics" and is_stateful(given):
         call = functools.partial(_updated, given)
@@ -228,7 +228,7 @@ def _in_sklearn_order(function: Callable[..., Any], outputs: Any, targets: Any) 
 
 
 def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool:
-    """Whether a function takes (outputs, targets), by the names of its parameters. Raises UsageError."""
+    """Whether a function takes (outputs, targets), judging by its parameter names. Raises UsageError."""
     forms = f"write {name}(model, batch) or {name}(outputs, targets)"
     if not callable(given) or isinstance(given, type):
         what = f"the class {given.__name__}" if isinstance(given, type) else f"a {type(given).__name__}"
@@ -251,11 +251,11 @@ def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool
 
 def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
     """A batch as a task gets it: for a raw dataset the collated batch, else `(samples, labels)`."""
-    given = batch.samples if is_raw else batch
+    contents = batch.samples if is_raw else batch
     if device.type == "cpu":
-        return given
+        return contents
     try:
-        return moved(given, device)
+        return moved(contents, device)
     except TypeError as error:
         # mps has no float64.
         raise UsageError(

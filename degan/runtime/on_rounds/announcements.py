@@ -17,12 +17,12 @@ from peers.types import PeerMessage
 # An announcement and its sender.
 Announced = tuple[int, PeerMessage]
 
-# Rounds of a dead leader that a follower may have seen and the leader's successor has not.
+# The number of a dead leader's rounds that a follower may have seen and the leader's successor has not.
 AHEAD = 3
 
 
 class Announcements:
-    """The announcements of one worker, from the main thread."""
+    """Awaits and makes announcements for one worker; main thread only."""
 
     def __init__(self, link: Link, state: LeaderState, shared: SharedVectors):
         self._link, self._state, self._shared = link, state, shared
@@ -36,12 +36,12 @@ class Announcements:
         Raises:
             DesertedError: `are_too_few` says that no leader can begin the round.
         """
-        found = self._await(lambda newest: _since(step, newest), f"the start of round {step}", are_too_few)
-        if found is None and are_too_few is not None and self._rounds.leader() != self._me:
+        announced = self._await(lambda newest: _since(step, newest), f"the start of round {step}", are_too_few)
+        if announced is None and are_too_few is not None and self._rounds.leader() != self._me:
             raise DesertedError(f"too few sites are here for round {step}")
-        if found is not None:
-            self.note_leader(*found)
-        return found
+        if announced is not None:
+            self.note_leader(*announced)
+        return announced
 
     def await_end(self, step: int, tried: PeerMessage | None) -> Announced | None:
         """Wait for the result of `_end_of`, other than the unusable one in `tried`; None if this worker leads."""
@@ -72,13 +72,13 @@ class Announcements:
         what: str,
         is_off: Callable[[], bool] | None = None,
     ) -> Announced | None:
-        """Wait for an announcement; None if this worker leads. One counts even if its sender has left since.
+        """Wait for an announcement; None if this worker leads. An announcement stays valid after its sender leaves.
 
         Args:
-            wanted: called with the newest announcement in force; returns the awaited one, if it has arrived.
-            is_off: ends the wait without an announcement.
+            wanted: called with the newest announcement in force; returns the awaited announcement, if it has arrived.
+            is_off: returns True to end the wait without an announcement.
         """
-        found: list[Announced] = []
+        matches: list[Announced] = []
         unanswered: list[PeerMessage] = []
         first_s = self._link.settings.bus.lease_s if self._link.has_reminders else math.inf
         reminders = Reminders(self._me, first_s, self._rounds.session.send)
@@ -86,13 +86,13 @@ class Announcements:
         def look() -> bool:
             newest = self._rounds.newest()
             announced = wanted(newest)
-            found[:] = [announced] if announced else []
-            unanswered[:] = [newest[1]] if newest and not found and reminders.is_due(newest[1]) else []
-            if not found:
+            matches[:] = [announced] if announced else []
+            unanswered[:] = [newest[1]] if newest and not matches and reminders.is_due(newest[1]) else []
+            if not matches:
                 self._check_line(newest)
             if is_off is not None and is_off():
                 return True
-            return bool(found or unanswered) or self._rounds.leader() == self._me or self._shared.is_wanted()
+            return bool(matches or unanswered) or self._rounds.leader() == self._me or self._shared.is_wanted()
 
         def describe() -> str:
             leader = self._rounds.leader()
@@ -107,7 +107,7 @@ class Announcements:
             for announcement in unanswered:
                 reminders.send(announcement)
             self._rounds.roster.until(look, describe)
-        return found[0] if found else None
+        return matches[0] if matches else None
 
     def _check_line(self, newest: Announced | None) -> None:
         """Raises LeaseExpiredError if this worker has led alone while isolated, and is now far ahead of the leader."""
@@ -132,7 +132,7 @@ class Announcements:
         self._link.rendezvous.lease.follow_term(self._state.term)
 
     def own(self, step: int) -> dict[str, Any]:
-        """The fields of every announcement of a leader; this worker leads from here on."""
+        """Claim the lead, and return the fields that every announcement carries."""
         self._link.check_unfinished()
         state = self._state
         is_new = state.claim()
@@ -146,10 +146,10 @@ class Announcements:
         return fields | self._shared.receipts.fields() | state.tell_left_out()
 
     def publish_end(self, step: int, leads_from: int) -> None:
-        """As the leader: post and announce the shared vectors after a round; `leads_from` is as `step` of `own`."""
+        """As the leader: post and announce the shared vectors after a round; `leads_from` is passed to `own`."""
         self._rounds.session.publish("round_end", step, self.own(leads_from) | self._shared.end(step))
 
 
 def _since(step: int, newest: Announced | None) -> Announced | None:
-    """An announcement, if it is of this round or a later one."""
+    """Return the announcement if it is for this round or a later one, else None."""
     return newest if newest and newest[1].round >= step else None

@@ -69,7 +69,7 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
 
     Args:
         learner, shared: the sizes of the learner's vectors, and of the shared ones.
-        posts_moments: whether a leader passes the state of its optimiser on.
+        posts_moments: whether a leader sends its optimiser state to its successor.
 
     Raises:
         UsageError: names the method or the network.
@@ -91,6 +91,6 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
         for network in dict.fromkeys(names.network_of(one) for one in trained if learner[one]):
             if network not in shared:
                 raise UsageError(
-                    f"{name}.start does not share the {network}, which {but} the final model would have one site's; "
-                    "share it, or name it in keep_local"
+                    f"{name}.start does not share the {network}, which {but} the final model would reveal one site's "
+                    f"{network}; share it, or name it in keep_local"
                 )
