@@ -1,8 +1,10 @@
-"""Datasets, their split between workers, and each worker's endless stream of batches.
+"""Datasets, their partition between workers, and each worker's infinite stream of batches.
 
-Call `prepare` once, `load` a part, `split` it between the workers by its labels, and iterate with a `Shard`:
+A dataset has a training, a test and optionally a validation split, which identifiers and settings call a `part`;
+`split` and `data.split` partition the training set between the workers. Call `prepare` once, `load` the training set,
+`split` it by its labels, and iterate with a `Shard`:
 
-    found = prepare(settings.data)                 # the record: classes, counts, sizes, what was left out
+    found = prepare(settings.data)                 # the summary: classes, counts, sizes, what was left out
     source = load(settings.data, image_size, "train")
     parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
     shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)

@@ -1,4 +1,4 @@
-"""A source is one part of a dataset: samples in [-1, 1] by index, their labels, and the class names."""
+"""A source is one split of a dataset: samples in [-1, 1] by index, their labels, and the class names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Indices = Sequence[int] | np.ndarray
 Content = Iterable[bytes | np.ndarray]
 
 _RESIZE_CHUNK = 2000
-# For samples with more values than this, fewer are processed at once.
+# Batches are made smaller for samples with more values than this.
 _LARGE = 3 * 128 * 128
 
 
@@ -39,7 +39,7 @@ class Batch(NamedTuple):
 
 
 class Source(ABC):
-    """One part (training, validation or test) of a dataset.
+    """One split (training, validation or test) of a dataset.
 
     Attributes:
         labels: int64 `(n,)`, each in `range(len(classes))`.
@@ -59,7 +59,7 @@ class Source(ABC):
         self.sample_shape = tuple(sample_shape)
         self.people = people
         self.groups = people
-        # For `degan stats`, one per sample as read. Unlike a group, a key is the same in all parts; it begins with a
+        # For `degan stats`, one entry per sample. Unlike a group, a key is the same in all splits; it begins with a
         # zero byte if the data names the patient. A size is (width, height).
         self.patient_keys: Sequence[bytes] | None = None
         self.file_sizes: Sequence[tuple[int, int]] | None = None
@@ -80,7 +80,7 @@ class Source(ABC):
 
     @abstractmethod
     def take(self, indices: Indices) -> torch.Tensor:
-        """The samples at `indices`, in that order: float32 `(k, *sample_shape)` in [-1, 1], on the CPU.
+        """Return the samples at `indices`, in that order: float32 `(k, *sample_shape)` in [-1, 1], on the CPU.
 
         For ratings it is float32 `(k, 2)`: the user's row and the film's column.
 
@@ -91,7 +91,7 @@ class Source(ABC):
 
     @abstractmethod
     def content(self) -> Content:
-        """Everything that determines the samples' values."""
+        """Return everything that determines the samples' values, as the input of `digest`."""
 
     def batch(self, indices: Indices) -> Batch:
         """Return the samples at `indices`, in that order, with their labels. Raises the same errors as `take`."""
@@ -132,7 +132,7 @@ class Source(ABC):
         """Compare the dataset with an earlier read, whose digest is `digest`.
 
         Raises:
-            DataError: the data has changed in between, so its parts may overlap.
+            DataError: the data has changed in between, so its splits may overlap.
         """
         if self.data_digest and digest and self.data_digest != digest:
             raise DataError(
@@ -244,7 +244,7 @@ def batch_size_for(most: int, sample_shape: Sequence[int]) -> int:
 
 
 def resize(pixels: np.ndarray, image_size: int) -> np.ndarray:
-    """uint8 `(n, C, H, W)` to uint8 `(n, C, image_size, image_size)`: bilinear, antialiased, rounded."""
+    """Resize uint8 `(n, C, H, W)` to uint8 `(n, C, image_size, image_size)`: bilinear, antialiased, rounded."""
     if pixels.shape[2:] == (image_size, image_size):
         return pixels
     what = f"{len(pixels):,} images of {image_size} x {image_size}"

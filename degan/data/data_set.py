@@ -1,4 +1,4 @@
-"""A dataset: its parts, and the information from which its summary is built."""
+"""A dataset: its splits, and the information from which its summary is built."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ NO_TEST = "there are no test samples, so this worker trains without test metrics
 
 @dataclass(frozen=True)
 class DataSet:
-    """The result of a dataset's function.
+    """A dataset, as returned by a function in `degan.data.sources.DATA_SETS`.
 
     Attributes:
-        read: returns the source of one part, so that a worker need not hold the other part's samples.
+        read: returns the source of one split, so that a worker need not hold the other split's samples.
         parts, values, root, scales, left_out, warnings: as in the summary, `degan.data.dataset_summary.DatasetSummary`.
         sizes: as in the summary; None if the sources' images have the size of their files.
         content: returns the input of the digest; None for the class names, samples and labels. Checkpoints store the
@@ -38,10 +38,10 @@ class DataSet:
         history: what a run records about its samples; None for data that cannot grow.
         changes: how the data has changed since the run's last start; "" if it has not.
         ct_window: the most common window of the CT images, (lowest, highest); None without CT in DICOM.
-        valid: the validation part, or None. It is not in `content`, because the weights do not depend on it.
+        valid: the validation set, or None. It is not in `content`, because the weights do not depend on it.
         proposed, in_folds: as in the summary.
         files: the number of files or volumes that hold the samples; None for one per sample.
-        is_test_given: whether the data names its test part; False if degan holds one out.
+        is_test_given: whether the data provides its test set; False if degan holds one out.
     """
 
     read: Callable[[Part], Source]
@@ -63,7 +63,7 @@ class DataSet:
     in_folds: int = 0
 
     def record(self, name: str) -> DatasetSummary:
-        """Read both parts, and summarise them. Raises DataError if a part cannot be read."""
+        """Read both splits, and summarise them. Raises DataError if a split cannot be read."""
         train, test = self.read("train"), self.read("test")
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()

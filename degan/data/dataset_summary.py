@@ -11,7 +11,7 @@ from degan.data.names import shown
 # Beyond these counts, classes are summarised as a range, and reasons as a total.
 _MOST_NAMES = 20
 _MOST_REASONS = 8
-# The one class of a dataset whose labels are not read.
+# The only class of a dataset whose labels are not read.
 UNLABELLED = "all samples"
 
 # Reasons to leave out an image.
@@ -21,7 +21,7 @@ OUTSIDE = "image outside of a class folder"
 UNLISTED = "image without a label"
 NO_PART = "image without train, val or test in the split column"
 UNREADABLE = "DICOM or NIfTI file that cannot be read"
-# The reasons that the user did not ask for, each with its fix. Masks count only if they were guessed.
+# The reasons that mean unintended data loss, each with its fix. Masks count only if they were guessed.
 LOSSES = {
     UNDECLARED: "map their labels to classes, or to null, with data.label_map",
     OUTSIDE: "sort them into class folders, or list them in data.exclude; data.label_column: none uses them all",
@@ -42,7 +42,7 @@ class LeftOut(dict[str, tuple[int, str]]):
             self[reason] = count + len(paths), example
 
     def most_lost(self, used: int, are_masks_guessed: bool) -> str:
-        """Return a warning with a fix if more than `used` images were skipped without being asked for; else ""."""
+        """Return a warning with a fix if more than `used` images were skipped unintentionally; else ""."""
         lost = {
             reason: self[reason][0] for reason in LOSSES if reason in self and (reason != MASK or are_masks_guessed)
         }
@@ -62,9 +62,9 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         data: the dataset's name (`data.name`).
         root: the data's folder; "" if there is none.
         classes: names, in label order.
-        train, test: number of samples of each class in each part.
-        valid: the same for the validation part; empty without one.
-        parts: where the parts come from.
+        train, test: number of samples of each class in each split.
+        valid: the same for the validation set; empty if there is none.
+        parts: a description of how the splits were determined.
         channels: the samples' channels; None for points.
         sizes: (width, height) of the smallest and the largest image by area, or the only size; empty for points.
         values: how values are scaled to -1..1.
@@ -110,7 +110,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 
     def details(self) -> list[str]:
-        """Sentences about parts, classes, sizes, values, and what is left out; without the warnings."""
+        """Describe the splits, classes, sizes, values and skipped files, one line each; without the warnings."""
         lines = [f"parts: {self.parts}", *([] if self.classes == (UNLABELLED,) else [self._classes()])]
         if self.sizes:
             sizes = " to ".join(f"{width} x {height}" for width, height in dict.fromkeys(self.sizes))

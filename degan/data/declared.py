@@ -26,8 +26,8 @@ class ClassMap:
     """The classes of the experiment, and the mapping of the site's labels to them.
 
     Attributes:
-        classes: in label order.
-        numbers: the class of each of the site's labels that has one.
+        classes: the class names, in label order.
+        numbers: the class index of each of the site's labels that maps to a class.
         reasons: why each other label is left out.
         warnings: one sentence each.
     """
@@ -44,7 +44,7 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
     Args:
         counts: the number of samples of each label, in label order.
         are_indices: whether the labels are indices of unnamed classes, which then index `data.classes`.
-        by_value: whether the label 1 matches the class 1.0; False for a stored run that skipped such labels.
+        by_value: whether the label 1 matches the class 1.0; False for an existing run that skipped such labels.
 
     Raises:
         DataError: no sample maps to a class.
@@ -114,7 +114,7 @@ def _of_same_value(label: str, names: Sequence[str]) -> str:
 
 
 def _spelled(label: str, names: Sequence[str]) -> str | None:
-    """The name that is this label, or the only one that differs from it in case and separators alone."""
+    """Return the name that equals this label, or else the only name that differs just in case and separators."""
     if label in names:
         return label
     alike = [name for name in names if _plain(name) == _plain(label)]

@@ -19,7 +19,7 @@ _SEED = 20231
 
 
 def digits(data: Data) -> DataSet:
-    """Load the digits, with the same test part for every seed and worker. Raises DataError without scikit-learn."""
+    """Load the digits, with the same test set for every seed and worker. Raises DataError without scikit-learn."""
     table = np.loadtxt(_file(), delimiter=",", dtype=np.uint8)
     values = table[:, :-1].reshape(-1, 1, 8, 8)
     labels = table[:, -1]

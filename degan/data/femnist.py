@@ -36,7 +36,7 @@ CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
 SIDE = 28
 _VERSION = 1
 _READING_TIMEOUT_S = 1800.0
-# The arrays of a part: pixels uint8 (n, 1, 28, 28); labels and writers int64 (n,); and the writers' sorted names as
+# The arrays of a split: pixels uint8 (n, 1, 28, 28); labels and writers int64 (n,); and the writers' sorted names as
 # JSON in uint8. A writer's number is an index into those names.
 _ARRAYS = ("pixels", "labels", "writers", "names")
 
@@ -53,10 +53,10 @@ class _Samples(msgspec.Struct):
 
 
 def femnist(data: Data) -> DataSet:
-    """Load LEAF's two parts. The digest covers all pixels, labels and writers.
+    """Load LEAF's two splits. The digest covers all pixels, labels and writers.
 
     Raises:
-        DataError: a part has no files or an invalid one, or the parts share only some of their writers.
+        DataError: a split has no files or an invalid file, or the splits share only some of their writers.
         CacheError: the cache folder cannot be written, or another process holds the lock for half an hour.
     """
     root = root_of(data, "LEAF's folder, which has train and test in it")
@@ -65,7 +65,7 @@ def femnist(data: Data) -> DataSet:
     trained, tested = (set(msgspec.json.decode(array_of[part]("names").tobytes())) for part in PARTS)
     both = trained & tested
     if both and trained != tested:
-        # LEAF splits either each writer's samples, or the writers. Parts from two different runs may overlap.
+        # LEAF splits either each writer's samples, or the writers. Splits from two different runs may overlap.
         raise DataError(
             f"femnist: {len(both):,} writers are in both train and test of {shown(root)}, but others are in only one, "
             "so the parts come from different runs of LEAF's preprocess.sh; delete both and run it again"
@@ -86,7 +86,7 @@ def femnist(data: Data) -> DataSet:
 
 
 def _cached(folder: Path) -> Callable[[str], np.ndarray]:
-    """Return a function that reads a part's arrays by name. A missing, damaged or stale cache is rebuilt."""
+    """Return a function that reads a split's arrays by name. A missing, damaged or stale cache is rebuilt."""
     files = [path for path in folder.glob("*") if path.suffix.lower() == ".json" and not path.name.startswith(".")]
     files.sort(key=lambda path: normal(path.name))
     if not files:
@@ -110,7 +110,7 @@ def _cached(folder: Path) -> Callable[[str], np.ndarray]:
 
 
 def _why_empty(folder: Path) -> str:
-    """Return the fix for a part without files. Keep it in sync with docs/data.md."""
+    """Return the fix for a split without files. Keep it in sync with docs/data.md."""
     if folder.is_dir():
         # LEAF creates this folder even if an earlier step failed.
         return (
@@ -143,7 +143,7 @@ def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
 
 
 def _samples(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
-    """The pixels and labels of each writer of a file.
+    """Return the pixels and labels of each writer of a file.
 
     Raises:
         UsageError: the file cannot be read as text.

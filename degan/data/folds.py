@@ -1,15 +1,16 @@
-"""Cross-validation: `data.fold` makes one of `data.folds` folds the test part.
+"""Cross-validation: `data.fold` makes one of `data.folds` folds the test set.
 
 Invariants:
 
 * The folds are disjoint and cover the pool. A patient, a volume, and the copies of a sample are in one fold.
 * The assignment depends on contents and labels only: not on file names, their order, or the seed.
-* The pool is all data, unless the data has its own test part. That part stays unused, so it remains a final test set.
+* The pool is all data, unless the data has its own test set. That set stays unused, so it remains a final test set.
 * A sample on which the initial weights were trained is in no fold; it is always trained on.
-* A sample keeps the part that the run's history records, so a resume with more data never tests on a trained sample.
+* A sample keeps the split that the run's history records, so resuming with more data never tests on a trained sample.
 
 Patients are assigned greedily, largest first, each to the fold that has the least of its classes, as in scikit-learn's
-`StratifiedGroupKFold`. With `privacy.epsilon` a patient's own digest decides, so that no patient moves another one.
+`StratifiedGroupKFold`. With differential privacy, a patient's fold depends only on that patient's digest, so that no
+patient affects another's fold.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from degan.settings.schema.data import Data
 
 
 def assign(labels: Sequence[int], patients: Sequence[int], folds: int) -> np.ndarray:
-    """The fold of each sample, int64 `(n,)`, stratified by class. Ties go to the patient with the lower number."""
+    """Return each sample's fold, int64 `(n,)`, stratified by class. Ties go to the patient with the lower number."""
     counts: dict[int, Counter[int]] = {}
     for patient, label in zip(patients, labels, strict=True):
         counts.setdefault(patient, Counter())[label] += 1
@@ -49,7 +50,7 @@ def assign(labels: Sequence[int], patients: Sequence[int], folds: int) -> np.nda
 
 
 def with_fold(read: Reader, data: Data) -> DataSet:
-    """The dataset whose test part is `data.fold`. Raises UsageError: it is unreadable, or has too few patients."""
+    """Return the dataset with `data.fold` as its test set. Raises UsageError if it is unreadable or too small."""
     assert data.folds is not None and data.fold is not None
     given = read(data)
     pool = SamplePool.of_training_part(given, data) if given.is_test_given else SamplePool.of_all_parts(read, data)
@@ -76,7 +77,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     if before is not None and not pool.is_random:
         tested = {entry.content for entry in (*before.entries, *before.removed) if entry.is_test}
         trained = before.used
-        # Equal rows of a table may be in both parts, and identify no sample.
+        # Equal rows of a table may be in both splits, and identify no sample.
         is_test |= np.isin(patients, patients[pool.is_among(tested - trained)])
         is_test &= ~np.isin(patients, patients[pool.is_among(trained - tested)])
     if is_test.all():
@@ -84,7 +85,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
 
     train = pool.source.subset(np.flatnonzero(~is_test))
     if train.people is None:
-        # The validation part is chosen by these numbers, so it does not depend on the order of the files either.
+        # The validation set is chosen by these numbers, so it does not depend on the order of the files either.
         train.groups = patients[~is_test]
     unused = len(given.read("test")) if given.is_test_given else 0
     parts = f"fold {data.fold} of folds 0 to {data.folds - 1} is the test part; no patient is in two folds"
@@ -96,7 +97,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
 
 
 def _numbered_by_content(pool: SamplePool, joins_copies: bool) -> tuple[np.ndarray, list[bytes]]:
-    """Each sample's patient, numbered in the order of the patients' digests; and these digests."""
+    """Return each sample's patient number, assigned in the order of the patients' digests, and the sorted digests."""
     patients = pool.patients(joins_copies and not pool.is_random)
     contents = list(map(str, range(len(patients)))) if pool.is_random else pool.contents
     pixels = pool.record.pixels if pool.record else {}

@@ -23,7 +23,7 @@ _LIBRARIES = (
 
 
 def reachable(root: object) -> list[Any]:
-    """The generators in an object's attributes, classes and closures, and in the globals of the user's own modules.
+    """Find the generators in an object's attributes, classes and closures, and in the globals of the user's modules.
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """

@@ -60,7 +60,7 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
     Among the columns in which nearly every value has a single label, the one with the fewest values is proposed.
 
     Args:
-        columns: by title, the value of each sample; "" for none.
+        columns: each sample's value, by column header; "" for a missing value.
         labels: each sample's label.
     """
     repeating = []

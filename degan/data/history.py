@@ -1,7 +1,7 @@
 """A run's record of its samples, which lets it resume after the data has grown.
 
-`wN/samples.json` holds for each sample a hash of its name, a digest of its content, its label and its part; no name and
-no header field. A resumed run finds its samples again by name, or by content where files were renamed.
+`wN/samples.json` holds each sample's name hash, content digest, label and split; it holds no names and no header
+fields. A resumed run finds its samples again by name, or by content if files were renamed.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class Rules(enum.IntEnum):
 
     Attributes:
         WITHOUT_LISTS: folders are the classes; no masks, no patients, no DICOM and no NIfTI.
-        FIRST_LISTS: the same, but a label list sorts a flat folder (`degan.data.folder.first_release`).
+        FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.data.folder.first_release`).
         GUESSED: every guess of `degan.data.folder.released_rules` applies.
-        CURRENT: a guess that the data contradicts is dropped, and copies stay in one part.
+        CURRENT: a guess that the data contradicts is dropped, and duplicates stay in one split.
     """
 
     WITHOUT_LISTS = 0
@@ -46,7 +46,7 @@ class Rules(enum.IntEnum):
 
 
 class SampleRecord(NamedTuple):
-    """One sample: the hash of its name (`hashed`), the digest of its content, its label, and its part."""
+    """One sample: the hash of its name (`hashed`), the digest of its content, its label, and its split."""
 
     name: str
     content: str
@@ -55,18 +55,18 @@ class SampleRecord(NamedTuple):
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
-    """A run's data at its last reading.
+    """A run's data as of its most recent start.
 
     Attributes:
-        digests: of the data of this run, from its first start on; the last one is that of `entries`.
-        classes, channels, scales: those that the networks were trained with.
+        digests: the digest of each version of the run's data, oldest first; the last describes `entries`.
+        classes, channels, scales: the values that the networks were trained with.
         is_first_release: whether the run reads its folder by the rules of the first release.
-        version: of those rules; see `rules`.
-        inherited: the contents on which the run's initial weights have trained.
-        removed: samples that were deleted; if they return, they keep their part.
+        version: the version of the folder rules; see `rules`.
+        inherited: the content digests of the samples that the run's initial weights were trained on.
+        removed: samples that were deleted; if they return, they keep their split.
         reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
-        validation: the contents of the training entries that `data.validation` holds out.
-        pixels: by content, the digest of the pixels alone, which a copy in another file has too.
+        validation: the content digests of the training entries that `data.validation` holds out.
+        pixels: maps a content digest to the digest of the pixels alone, which duplicates in other files share.
     """
 
     digests: tuple[str, ...]
@@ -84,28 +84,28 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rules(self) -> Rules:
-        """The rules of the run, also of one that was stored without `version`."""
+        """The run's rules; also correct for a history that was saved without `version`."""
         return min(self.version, Rules.FIRST_LISTS) if self.is_first_release else self.version
 
     @property
     def trained(self) -> set[str]:
-        """The contents and pixels of all samples that the run's weights have trained on, in earlier runs too."""
+        """The content and pixel digests of all samples that the weights were trained on, including in earlier runs."""
         own = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
         own -= set(self.validation)
         return own.union(self.inherited, (self.pixels[content] for content in own if content in self.pixels))
 
     @property
     def used(self) -> set[str]:
-        """`trained`, and the samples on which the best round was chosen."""
+        """`trained`, plus the validation samples, on which the best round was chosen."""
         validated = [*self.validation, *(self.pixels[one] for one in self.validation if one in self.pixels)]
         return self.trained.union(validated)
 
     def known_as(self, contents: Sequence[str], known: Collection[str]) -> list[str]:
-        """`contents`, with the pixel digest in place of each one that is in `known` only by its pixels."""
+        """Return `contents`, substituting the pixel digest for each sample that is in `known` only by its pixels."""
         return [self.pixels[one] if one not in known and self.pixels.get(one) in known else one for one in contents]
 
     def training_contents(self, count: int) -> list[str]:
-        """The digest of each of the `count` samples of the training part; the slices of an archive share one."""
+        """Return the digest of each of the `count` training samples; the slices of a volume in an archive share one."""
         contents = [entry.content for entry in self.entries if not entry.is_test]
         return [content for content in contents for _ in range(count // len(contents))]
 
@@ -118,32 +118,32 @@ class Matches(NamedTuple):
 
 
 def hashed(name: bytes) -> str:
-    """A short hash that stands for a name."""
+    """Return a short hash that replaces a name."""
     return hashlib.sha256(name).hexdigest()[:16]
 
 
 def of_run(data: Data) -> History | None:
-    """The history of the run that reads this data; None for a new run. Raises DataError: the file is damaged."""
+    """Return the history of the run on this data; None for a new run. Raises DataError if the file is damaged."""
     home = _home(data.history, data) if isinstance(data, RunData) else None
     return None if home is None else _read(home / FILE)
 
 
 def of_home(home: Path) -> History | None:
-    """The history in a worker's folder; None without one. Raises as `of_run`."""
+    """Return the history in a worker's folder, if any. Raises like `of_run`."""
     return _read(home / FILE)
 
 
 def of_ancestor(data: Data) -> History | None:
-    """The history of the run that `init_from` names; None without one. Raises as `of_run`."""
+    """Return the history of the `init_from` run, if any. Raises like `of_run`."""
     home = _home(_ancestor(data), data)
     return None if home is None else _read(home / FILE)
 
 
 def inherited(data: Data, before: History | None) -> list[str]:
-    """The contents on which the initial weights have trained, at any worker. Raises as `of_run`.
+    """Return the content digests that the initial weights were trained on, at any worker. Raises like `of_run`.
 
     Args:
-        before: the run's own history, which has recorded them.
+        before: the run's own history, which already records these digests.
     """
     if before is not None or data.is_external or not (folder := _ancestor(data)):
         return [] if before is None or data.is_external else before.inherited
@@ -152,7 +152,7 @@ def inherited(data: Data, before: History | None) -> list[str]:
 
 
 def ancestor_without_history(data: Data, root: Path) -> tuple[str, int] | None:
-    """As `first_release`, of the run that `init_from` names, if it has read this folder and kept no history."""
+    """Like `first_release`, for the `init_from` run, if it read this folder and kept no history."""
     home = None if data.is_external else _home(_ancestor(data), data)
     summary = None if home is None or (home / FILE).exists() else _summary(home)
     if home is None or summary is None or summary.data != data.name or Path(summary.root).resolve() != root.resolve():
@@ -161,7 +161,7 @@ def ancestor_without_history(data: Data, root: Path) -> tuple[str, int] | None:
 
 
 def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
-    """The classes of a run that has checkpoints, but is older than any record of its data; None for another run."""
+    """Return the classes of a run that has checkpoints but predates data records; None for any other run."""
     if not isinstance(data, RunData) or not data.history:
         return None
     run = run_of(Path(data.history))
@@ -177,7 +177,7 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
 
 
 def first_release(data: Data) -> tuple[str, int] | None:
-    """For a run without a history, its data's digest and its last start time in ns; None for a new run."""
+    """For a run without a history, return its data's digest and its last start time in ns; None for a new run."""
     home = _home(data.history, data) if isinstance(data, RunData) else None
     summary = None if home is None else _summary(home)
     return None if home is None or summary is None else (summary.digest, (home / _SUMMARY).stat().st_mtime_ns)
@@ -205,9 +205,9 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
 
 
 def continued(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
-    """The current history, with the earlier digests if it continues that one; and a description of the changes.
+    """Return the new history, with the earlier digests if the data continues `before`, and describe the changes.
 
-    Data continues if it has the same classes and most of its samples, and no sample has changed its content or part.
+    Data continues if it has the same classes and most of its samples, and no sample has changed its content or split.
     """
     if before is None:
         return now, ""
@@ -241,7 +241,7 @@ def continued(before: History | None, now: History, matches: Matches) -> tuple[H
 
 
 def _ancestor(data: Data) -> str:
-    """The folder of the run, or of the worker, that `init_from` names; "" without one."""
+    """Return the run or worker folder that `init_from` refers to; "" if it is not set."""
     if not isinstance(data, RunData) or not data.ancestor:
         return ""
     path = expand(data.ancestor, "init_from")
@@ -251,17 +251,17 @@ def _ancestor(data: Data) -> str:
 
 
 def run_of(folder: Path) -> Path:
-    """The run folder, given itself or one of its workers' folders."""
+    """Return the run folder, given that folder or one of its workers' folders."""
     return folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
 
 
 def _home(folder: str, data: Data) -> Path | None:
-    """The folder of the worker that has read this data: `folder`, or the one in it that fits best."""
+    """Return the folder of the worker that read this data: `folder` itself, or the best match inside it."""
     if not folder:
         return None
     path = Path(folder)
     is_own = isinstance(data.split, Own)
-    # A worker that joins a run on a shared dataset has the parts of the others.
+    # A worker that joins a run on a shared dataset uses the other workers' train/test split.
     if re.fullmatch("w[0-9]+", path.name) and not is_own and not _has_trained(path):
         path = path.parent
     homes = list(filter(_has_trained, [path, *sorted(path.glob("w[0-9]*"))]))

@@ -1,7 +1,7 @@
-"""Chooses the test samples if the data names none: about a tenth of each class, in whole groups.
+"""Chooses the test samples if the data provides none: about a tenth of each class, in whole groups.
 
 A group is a patient, a volume, or one image. The groups whose names have the smallest SHA-256 are held out, so the
-choice depends neither on the disk's order nor on a seed. Samples that a run has used before keep their part, and new
+choice depends neither on the disk's order nor on a seed. Samples that a run has used before keep their split, and new
 samples follow their group.
 """
 
@@ -11,24 +11,24 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-# The cause and the fix, where `independently` holds out nothing.
+# The cause and the fix, if `independently` holds out nothing.
 NONE_DRAWN = "with an epsilon each patient is held out with probability 0.1, and none was; add more patients"
 
 
 def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
-    """As `hold_out`, but each group's name alone decides, so that no patient moves another to a different part."""
+    """Like `hold_out`, but decides from each group's name alone, so that no patient affects another's split."""
     return [int.from_bytes(hashlib.sha256(name).digest()[:8]) < share * 2**64 for name in groups]
 
 
 def hold_out(
     labels: Sequence[int], groups: Sequence[bytes], fixed: Sequence[bool | None], least: int = 0, share: float = 0.1
 ) -> list[bool]:
-    """Whether each sample is a test sample. Every class keeps a training sample.
+    """Return whether each sample is a test sample. Every class keeps a training sample.
 
     Args:
-        labels, groups: of each sample.
-        fixed: whether each sample was a test sample before; None for a new one.
-        least: the minimum total to hold out, if the groups allow it.
+        labels, groups: each sample's label and group name.
+        fixed: whether each sample was a test sample before; None for a new sample.
+        least: the minimum number of samples to hold out, if the groups allow it.
         share: the fraction of each class to hold out.
     """
     members: dict[bytes, list[int]] = defaultdict(list)
@@ -58,7 +58,7 @@ def hold_out(
             for number in group:
                 is_test[number] = True
 
-    # A group is taken if that brings no class further from its share.
+    # Hold out a group if that moves no class further from its target count.
     wanted = {label: max(round(share * total), 1) for label, total in totals.items()}
     for group in free:
         if all(count <= 2 * (wanted[label] - tested[label]) for label, count in counts_of(group).items()):

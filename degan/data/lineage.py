@@ -1,8 +1,8 @@
 """The runs on this machine that produced the weights of `init_from`, and the samples that they used.
 
-A model file names no samples, and a study's organiser has none. So a site looks for the run itself: the one with a
-checkpoint that equals the file. It searches the run folder that contains the file, the folders beside the current
-run, and `data.earlier_runs`. If that run was a warm start too, the search continues with its initial weights.
+A model file does not list its samples, and a study's organiser has no data. So a site looks for the run itself: the run
+with a checkpoint that equals the file. It searches the run folder that contains the file, the siblings of the current
+run folder, and `data.earlier_runs`. If that run was a warm start too, the search continues with its initial weights.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from degan.settings.schema.data import Data, RunData
 from degan.utils.paths import expand
 
 _MODEL = "model.safetensors"
-# The weights below a run folder: checkpoints, lone and personal models, and students.
+# The weights below a run folder: checkpoints, models trained alone, personal models, and students.
 _IN_RUN = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
-# The same below a worker's folder, its checkpoints, and one checkpoint.
+# The weights below a worker's folder, its checkpoints folder, and a single checkpoint.
 _BELOW_RUN = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
 
 
@@ -42,12 +42,12 @@ class Lineage(NamedTuple):
 
 
 def of_initial_weights(data: Data) -> Lineage:
-    """The histories of `runs_of_initial_weights`. Raises UsageError: a record is damaged."""
+    """Return the histories of `runs_of_initial_weights`. Raises UsageError if a history is damaged."""
     return _of_runs(runs_of_initial_weights(data))
 
 
 def runs_of_initial_weights(data: Data) -> list[Path]:
-    """The folders of the runs that produced `init_from`, descendants first; none where they are not found."""
+    """Return the folders of the runs that produced `init_from`, descendants first; [] if none is found."""
     if not isinstance(data, RunData) or not data.ancestor:
         return []
     listed = _listed(data)
@@ -72,7 +72,7 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
 
 
 def of_listed_runs(data: Data) -> Lineage:
-    """All of `data.earlier_runs`. Raises UsageError: a record is damaged."""
+    """Return the histories of all `data.earlier_runs`. Raises UsageError if a history is damaged."""
     return _of_runs(_listed(data))
 
 
@@ -93,14 +93,14 @@ def _run_folders(paths: Iterable[Path]) -> list[Path]:
 
 
 def _files(folder: Path, patterns: Sequence[str]) -> list[Path]:
-    """An unreadable folder has no files; it may belong to another user."""
+    """Return the files that match the patterns; [] if the folder is unreadable, as another user's may be."""
     with contextlib.suppress(OSError):
         return sorted(file for pattern in patterns for file in folder.glob(pattern))
     return []
 
 
 def _initial_weights(run: Path) -> list[Path]:
-    """The run's `init_from`, if it has one."""
+    """Return the run's `init_from`, if it has one."""
     with contextlib.suppress(OSError, UsageError, UnicodeError, AttributeError):
         if given := degan.settings.parse((run / FILE).read_text(encoding="utf-8")).get("init_from"):
             return [expand(str(given), "init_from").absolute()]

@@ -13,7 +13,7 @@ A sample is a cell of the user-by-film table, with both numbered in the order of
 ratings are held out for testing, the same for every seed and worker, so all users are trained on.
 
 Source: Harper and Konstan, "The MovieLens Datasets: History and Context" (2015). The split follows decentralizepy,
-except that it redraws the parts in each process.
+except that it redraws the split in each process.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def _path(data: Data) -> Path:
 
 
 def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
-    """Cells int64 (n, 2) and labels int64 (n,), in the file's order, and the numbers of users and films."""
+    """Return cells int64 (n, 2) and labels int64 (n,) in file order, and the numbers of users and films."""
     where = f"movielens: {shown(path)}"
     content = text_files.read(path, where).replace("::", "\t")
     try:
@@ -136,7 +136,7 @@ def _ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, 
                 continue
         try:
             user, film, rating = (row[place] for place in places)
-            # Where a column has empty cells, pandas writes 7 as 7.0.
+            # If a column has empty cells, pandas writes 7 as 7.0.
             yield int(user.removesuffix(".0")), int(film.removesuffix(".0")), _LABELS[float(rating.replace(",", "."))]
         except (ValueError, KeyError, IndexError):
             raise ValueError(

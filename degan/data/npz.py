@@ -1,7 +1,7 @@
-"""An .npz file as MedMNIST has it: `train_images`, `train_labels`, and the same for `val` and `test`.
+"""An .npz file in MedMNIST's format: `train_images`, `train_labels`, and the same for `val` and `test`.
 
 Images are (n, H, W), (n, H, W, 3), or volumes (n, D, H, W), whose slices are the samples. Keras's names (`x_train`,
-`y_train`) are read too. A file with `images` and `labels` alone has a tenth of each class held out.
+`y_train`) are read too. If a file has only `images` and `labels`, 10% of each class is held out.
 `class_names`, as `degan generate` writes it, names the labels. Other arrays are columns (`npz_arrays`).
 """
 
@@ -241,7 +241,7 @@ def dataset(data: Data, file: Path) -> DataSet:
 
 
 class ArchiveSource(ImageSource):
-    """One part of an archive; its images are cropped and resized as the files of a folder are."""
+    """One split of an archive; its images are cropped and resized as the files of a folder are."""
 
     def resized(self, image_size: int) -> Source:
         channels = self.sample_shape[0]

@@ -1,6 +1,6 @@
 """The arrays of an .npz file: its images, and the arrays that describe them.
 
-A key is a word for images or labels, or any other name, optionally combined with a word for a part: `train_images`,
+A key is a word for images or labels, or any other name, optionally combined with a word for a split: `train_images`,
 `y_test`, `val_patient_id`. An array with one value per image is a column, as in a label list.
 """
 
@@ -33,7 +33,7 @@ _KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dic
 # The columns that are used as patient IDs without a setting.
 _PATIENTS = ("patientid", "patient")
 
-# By role, then "images", "labels", or the name of a column.
+# By split name, then "images", "labels", or the name of a column.
 _Parts = dict[str, dict[str, np.ndarray]]
 
 
@@ -49,9 +49,9 @@ class Arrays(NamedTuple):
     """The content of a file.
 
     Attributes:
-        samples: the training part and the test part.
-        is_test: for each of these samples.
-        valid: a validation part beside the test part; None without one.
+        samples: the training and test samples.
+        is_test: whether each of these samples is a test sample.
+        valid: the validation set, if there is also a test set; else None.
         columns: the unused columns, by name.
     """
 
@@ -111,7 +111,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
     valid = None
     if apart is not None:
-        # The weights do not depend on this part, so a mismatch is not an error.
+        # The weights do not depend on the validation set, so a mismatch is not an error.
         with contextlib.suppress(DataError):
             found = samples_of(apart)
             valid = found if (found.images.shape[1:], found.images.dtype) in kinds else None
@@ -146,7 +146,7 @@ def _words(key: str) -> list[str]:
 
 
 def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) -> list[str]:
-    """The keys that neither `data.exclude` nor `data.masks` matches."""
+    """Return the keys that neither `data.exclude` nor `data.masks` matches."""
     dropped = set()
     for setting, reason, given in (("exclude", EXCLUDED, data.exclude), ("masks", MASK, data.masks or ())):
         for pattern in given:
@@ -159,7 +159,7 @@ def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) ->
 
 
 def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
-    """Return the arrays by part, the class names, and each other key's name without its word for a part."""
+    """Return the arrays by split, the class names, and each other key's name without its word for a split."""
     parts: _Parts = {}
     names = []
     others = {}
@@ -213,7 +213,7 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
 
 
 def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
-    """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name parts."""
+    """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name splits."""
     if len(parts) > 1:
         raise DataError(f"{where} already names its parts in its keys; set data.part_column: null")
     (whole,) = parts.values()

@@ -1,7 +1,7 @@
 """Prevents leakage from training into evaluation, through duplicates or through a warm start.
 
 Samples are compared by the digests of their content. If degan holds out the test part, duplicates form one group. If
-the data provides the parts, a test image that is trained on under another name is dropped.
+the data provides the splits, a test image that is trained on under another name is dropped.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from degan.data.names import shown
 
 COPY = "copy of an image in another part"
 
-# An image that more patients share is a blank slice or a logo, and would merge all patients into one group.
+# An image shared by more patients than this is a blank slice or a logo, and would merge all patients into one group.
 _MOST_PATIENTS = 3
 
 T = TypeVar("T")
@@ -68,15 +68,15 @@ def after_warm_start(
     earlier: Sequence[SampleRecord | None],
     is_resumed: bool,
 ) -> tuple[list[bool], list[str]]:
-    """Adjust user-provided parts for a warm start. Returns each sample's `is_test`, and a warning if it changed.
+    """Adjust user-provided splits for a warm start. Returns each sample's `is_test`, and a warning if it changed.
 
-    Samples that the initial weights were trained on stay in the training part. If that leaves no test sample, the
+    Samples that the initial weights were trained on stay in the training set. If that leaves no test sample, the
     earlier test samples stay too.
 
     Args:
-        given: whether the data says that each is a test sample.
+        given: whether the data says that each sample is a test sample.
         inherited: the digests of the samples that the initial weights were trained on.
-        earlier: the entry of each sample in the run's own history if it is resumed, and else in that of `init_from`.
+        earlier: each sample's entry in the run's history if it is resumed, or else in the history of `init_from`.
     """
     if not inherited or not any(given):
         return list(given), []
@@ -103,7 +103,7 @@ def copies(contents: Sequence[str], is_measured: Sequence[bool], used: Collectio
 
 
 def others(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
-    """The values of the samples that are not left out."""
+    """Return the values of the samples that are not left out."""
     return [value for value, is_copy in zip(values, are_copies, strict=True) if not is_copy]
 
 

@@ -1,7 +1,7 @@
 """Converts an image file to pixels: value range, transparency, orientation, cropping and resizing.
 
 8-bit files have values from 0 to 255. Wide values (16- and 32-bit integers, and floats) have no fixed range. Their
-range is chosen over all files in both parts of the dataset, never per image:
+range is chosen over all files in the training and test sets, never per image:
 
 * integers: the first of 0..1, 0..255, 0..4095 (12 bits), 0..65535 (16 bits) that holds all values,
 * floats: the first of 0..1, -1..1, 0..255 that holds all values,
@@ -31,7 +31,7 @@ GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
 WIDE = (INTEGERS, FLOATS)
 # Wide values whose file defines black and white.
 OWN_RANGE = "DICOM values"
-# Those of them that are Hounsfield units. A dataset has one scale for all of them.
+# DICOM values that are Hounsfield units. A dataset has one scale for all of them.
 CT = "CT"
 RULE_OF_8_BITS = "8 bits, 0 to 255 becomes -1 to 1"
 _RANGES = {
@@ -111,7 +111,7 @@ def scale_of(kind: str, low: float, high: float) -> Scale:
 
 
 def kind_of(mode: str) -> str:
-    """The kind of values of a Pillow mode: GREY and COLOUR have 8 bits (or one)."""
+    """Return the kind of values in a Pillow mode. GREY and COLOUR have at most 8 bits."""
     if mode == "F":
         return FLOATS
     if mode.startswith("I"):
@@ -173,13 +173,13 @@ def upright(image: Image.Image) -> Image.Image:
     image.load()
     try:
         turn = _TURNS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
-    except Exception:  # Pillow raises many types for a damaged EXIF
+    except Exception:  # Pillow raises many exception types for a damaged EXIF
         turn = None
     return image if turn is None else image.transpose(turn)
 
 
 def _flat(image: Image.Image, mode: str) -> Image.Image:
-    """The 8-bit image in "L" or "RGB", without transparency."""
+    """Convert an 8-bit image to "L" or "RGB", without transparency."""
     if "transparency" in image.info or image.mode in ("LA", "La", "PA", "RGBA", "RGBa"):
         if image.mode in ("La", "RGBa"):
             image = image.convert("LA" if image.mode == "La" else "RGBA")

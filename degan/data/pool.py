@@ -1,4 +1,4 @@
-"""All samples of a dataset as one part, with a digest of each. Folds and test-only sites divide it in their own way."""
+"""All samples of a dataset in one pool, each with a digest. Folds and test-only sites split this pool anew."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _PROBES = 16
 
 @dataclasses.dataclass(frozen=True)
 class SamplePool:
-    """The training part of one reading.
+    """The samples of a dataset's training set, with their history.
 
     Attributes:
-        record: its history, without test entries. None for a built-in dataset and for items that cannot be hashed.
+        record: the history, without test entries. None for a built-in dataset and for items that cannot be hashed.
         is_random: whether a sample changes between reads, so that its digest does not identify it.
     """
 
@@ -38,7 +38,7 @@ class SamplePool:
 
     @classmethod
     def of_all_parts(cls, read: Reader, data: Data) -> SamplePool:
-        """Pool the training, validation and test parts of a site's data. Raises UsageError as `read` does."""
+        """Pool the training, validation and test sets of a site's data. Raises UsageError like `read`."""
         values = msgspec.structs.asdict(data)
         values.update(external=True)
         return cls.of_training_part(read(RunData(**values)), data)
@@ -56,25 +56,25 @@ class SamplePool:
         return cls(whole, source, record, data.name == "own" and bool(_differs_between_reads(source, probes)))
 
     def has_rare_randomness(self) -> bool:
-        """As `is_random`, but reads every sample twice; also true if the samples are too large for that."""
+        """Like `is_random`, but reads every sample twice; also true if the samples are too large for that."""
         return _differs_between_reads(self.source, list(range(len(self.source)))) is not False
 
     @property
     def contents(self) -> list[str]:
-        """The digest of each sample; its index where there is no record."""
+        """The digest of each sample; its index if there is no history."""
         count = len(self.source)
         return list(map(str, range(count))) if self.record is None else self.record.training_contents(count)
 
     def is_among(self, known: Collection[str]) -> np.ndarray:
-        """Whether each sample, or a copy of its pixels, is among these digests: bool `(n,)`."""
+        """Return whether each sample, or a copy of its pixels, is among these digests: bool `(n,)`."""
         if self.record is None:
             return np.zeros(len(self.source), bool)
         return np.array([content in known for content in self.record.known_as(self.contents, known)], bool)
 
     def patients(self, joins_copies: bool = True) -> np.ndarray:
-        """int64 `(n,)` from 0, equal for the samples of one patient or volume, and for copies of one sample."""
+        """Return patient IDs from 0, int64 `(n,)`; the slices of a volume, and duplicates, also share an ID."""
         source, contents = self.source, self.contents
-        # The writers of LEAF and the users of MovieLens are in every part.
+        # The writers of LEAF and the users of MovieLens appear in every split.
         has_groups = source.groups is not None and source.people is None
         numbers = np.asarray(source.groups).tolist() if has_groups else range(len(source))
         names = [b"%d" % number for number in numbers]
@@ -85,12 +85,12 @@ class SamplePool:
     def divided(
         self, data: Data, train: Source, is_train: np.ndarray, is_test: np.ndarray, seen: Collection[str], parts: str
     ) -> DataSet:
-        """The dataset with new parts and their history. A sample in neither part is left out.
+        """Return the dataset with new splits and a matching history. A sample in neither split is left out.
 
         Args:
             train: the samples of `is_train`.
             seen: the digests of the samples that the initial weights were trained on.
-            parts: how the parts were chosen, for the user.
+            parts: a description of how the splits were chosen, for the user.
         """
         whole, test = self.whole, self.source.subset(np.flatnonzero(is_test))
 
@@ -123,7 +123,7 @@ def _digests(source: Source, indices: Sequence[int]) -> list[str] | None:
 
 
 def _differs_between_reads(source: Source, indices: list[int]) -> bool | None:
-    """None where the items cannot be hashed."""
+    """Whether a second read gives different items; None if the items cannot be hashed."""
     # One pass, because each pass starts from the same random state.
     digests = _digests(source, indices * 2)
     return None if digests is None else digests[: len(indices)] != digests[len(indices) :]

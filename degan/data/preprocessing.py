@@ -27,11 +27,11 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     """The steps from an image to a sample, in order; None for a step that is skipped.
 
     Attributes:
-        ranges: by kind of values, the values that map to black and white. Other kinds have no known range, except that
-            a custom dataset's `free` floats are unchanged, and `DICOM values` use their file's range.
+        ranges: the values that map to black and white, for each kind of value. Other kinds have no known range, except
+            that a custom dataset's `free` floats are unchanged, and `DICOM values` use their file's range.
         window: `data.window`, if the ranges are declared instead of inferred.
         kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
-        plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None where it is unknown.
+        plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None if it is unknown.
         jpeg_draft: the size passed to Pillow's `draft`, which decodes a large JPEG at a fraction of its size.
         orientation, background, mode: the image is rotated upright, composited on this colour, and converted to this
             mode.
@@ -73,7 +73,8 @@ def of_run(
     """Derive a run's preprocessing from its settings and one worker's records.
 
     Args:
-        history, found: None if the run folder lacks them, as a study organiser's does.
+        history, found: the worker's history and dataset summary; None if the run folder lacks them, as a study
+            organiser's folder does.
         is_current: without a history, whether the sites are known to use the latest DICOM and NIfTI rules.
     """
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"

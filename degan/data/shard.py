@@ -1,4 +1,4 @@
-"""One worker's endless batches: every epoch's order is a pure function of (seed, worker, epoch).
+"""One worker's infinite stream of batches: every epoch's order is a pure function of (seed, worker, epoch).
 
 The position is therefore two integers, and a resumed worker continues with exactly the batch that the
 stopped worker would have taken next.
@@ -72,7 +72,7 @@ class Shard:
 
     @property
     def source(self) -> Source:
-        """The data of which this worker holds a part."""
+        """The dataset that this shard is a subset of."""
         return self._source
 
     @property
@@ -116,7 +116,7 @@ class Shard:
             self.reader.close()
 
     def next_batch(self) -> Batch:
-        """The next samples, float32 `(batch, *sample_shape)` in [-1, 1], with their labels, int64 `(batch,)`."""
+        """Return the next samples, float32 `(batch, *sample_shape)` in [-1, 1], and their labels, int64 `(batch,)`."""
         if self._batch == self._per_epoch:
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._permutation(self._epoch)
@@ -150,7 +150,7 @@ class Shard:
         return shard
 
     def state(self) -> dict[str, int]:
-        """The position as plain integers, with the values that the position depends on."""
+        """Return the position as plain integers, with the values that the position depends on."""
         return {
             "epoch": self._epoch,
             "batch": self._batch,
@@ -183,7 +183,7 @@ class Shard:
         self._order = self._permutation(self._epoch)
 
     def _permutation(self, epoch: int) -> np.ndarray:
-        """The shard's indices in the order of `epoch`."""
+        """Return the shard's indices in the order of `epoch`."""
         random = np.random.default_rng(np.random.SeedSequence([self._seed, self._worker, epoch, _PURPOSE]))
         order = self._indices[random.permutation(len(self._indices))]
         return np.resize(order, max(len(order), self._batch_size))

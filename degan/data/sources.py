@@ -1,4 +1,4 @@
-"""The dataset registry: `prepare` checks that a dataset is available, and `load` reads one of its parts.
+"""The dataset registry: `prepare` checks that a dataset is available, and `load` reads one of its splits.
 
 A dataset is a function from the settings to a `DataSet`; `degan.data.digits` is a short example. To add one, write its
 function, and add its name here and in `degan.settings.schema.data.Data`.
@@ -36,7 +36,7 @@ DATA_SETS: dict[str, Callable[[Data], DataSet]] = {
 
 
 def prepare(data: Data) -> DatasetSummary:
-    """Check that both parts of a dataset are readable, and return its summary.
+    """Check that both splits of a dataset are readable, and return its summary.
 
     Missing data is downloaded if `data.download` is set. Several processes may call this at once: one downloads or
     scans the images while the others wait.
@@ -48,7 +48,7 @@ def prepare(data: Data) -> DatasetSummary:
 
 
 def dataset(data: Data) -> DataSet:
-    """Read a dataset once, for its summary and all parts. Raises the same errors as `prepare`."""
+    """Read a dataset once, for its summary and all splits. Raises the same errors as `prepare`."""
     read = DATA_SETS[data.name]
     if data.is_external:
         return read(data)
@@ -58,7 +58,7 @@ def dataset(data: Data) -> DataSet:
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:
-    """Load one part of a dataset, at the model's image size. Raises the same errors as `prepare`.
+    """Load one split of a dataset, at the model's image size. Raises the same errors as `prepare`.
 
     Args:
         data: the settings; `split` and `batch_size` are not read.

@@ -1,16 +1,16 @@
 """Splits the samples among workers, as a pure function of the labels, the number of workers and the seed.
 
-Every worker computes the whole table from the same arguments and takes its own row. No part is empty. The parts are
-disjoint, and together they are all samples. Exceptions:
+Every worker computes all shards from the same arguments and takes its own. No shard is empty. The shards are disjoint,
+and together they cover all samples. Exceptions:
 
-| split | disjoint | together |
+| split | disjoint | union |
 | --- | --- | --- |
 | `classes` | yes | all samples of the classes that some worker lists |
 | `fegan` | yes | without the samples that no worker wants |
-| `all` | no: each part is the whole dataset | all samples |
-| `sample` | no: each part is drawn from the whole dataset | without the samples that no worker draws |
+| `all` | no: each shard is the whole dataset | all samples |
+| `sample` | no: each shard is drawn from the whole dataset | without the samples that no worker draws |
 
-So the sum of the parts' sizes may be more than the number of samples.
+So the sum of the shards' sizes may be more than the number of samples.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ def split(
     Args:
         kind: `settings.data.split`.
         labels: int64 `(n,)`, >= 0.
-        workers: how many, >= 1.
-        seed: of the experiment, >= 0.
-        people: int64 `(n,)`, the writer or user of each sample; only `people` reads them.
+        workers: the number of workers, >= 1.
+        seed: the experiment's seed, >= 0.
+        people: int64 `(n,)`, the writer or user of each sample; used only by the split `people`.
 
     Returns:
         For each worker the sorted indices of its samples, int64 `(k,)`, k >= 1. With `own` these are all
@@ -85,20 +85,20 @@ def split(
 
 
 def class_counts(labels: np.ndarray, parts: Sequence[np.ndarray], classes: int) -> np.ndarray:
-    """How many samples of each class each worker holds: int64 `(workers, classes)`.
+    """Count the samples of each class at each worker: int64 `(workers, classes)`.
 
     A sample counts once for each worker that holds it.
 
     Args:
         labels: int64 `(n,)`, each below `classes`.
-        parts: indices into `labels`, one array a worker.
-        classes: how many classes there are.
+        parts: indices into `labels`, one array per worker.
+        classes: the number of classes.
     """
     return np.stack([np.bincount(labels[part], minlength=classes) for part in parts]).astype(np.int64)
 
 
 def check_all_held(counts: np.ndarray, classes: Sequence[str]) -> None:
-    """Refuse a split that gives some class to no worker; `counts` is that of `class_counts`. Raises DataError."""
+    """Refuse a split that gives some class to no worker; `counts` comes from `class_counts`. Raises DataError."""
     missing = [f"{classes[label]} ({label})" for label in np.flatnonzero(counts.sum(axis=0) == 0).tolist()]
     if missing:
         raise DataError(
@@ -108,7 +108,7 @@ def check_all_held(counts: np.ndarray, classes: Sequence[str]) -> None:
 
 
 def _by_classes(kind: Classes, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Each class, shuffled, in equal shares for the workers whose group lists it."""
+    """Shuffle each class, and divide it equally among the workers whose group lists it."""
     present = np.unique(labels)
     if not kind.groups:
         raise DataError("data.split.groups is empty; list at least one group of classes")
@@ -129,13 +129,13 @@ def _by_classes(kind: Classes, labels: np.ndarray, workers: int, random: np.rand
             continue
         shares = np.array_split(random.permutation(np.flatnonzero(labels == name)), len(holders))
         for position, share in enumerate(shares):
-            # The first shares are larger, by at most one sample. So each class begins at another worker.
+            # The first pieces are larger, by at most one sample, so each class starts at a different worker.
             parts[holders[(position + int(name)) % len(holders)]].append(share)
     return [np.concatenate(part) for part in parts]
 
 
 def _by_dirichlet(kind: Dirichlet, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Per class, contiguous pieces in proportions from Dir(alpha); redrawn until every worker has enough."""
+    """Cut each class into pieces with proportions from Dir(alpha); redraw until every worker has `min_samples`."""
     _check_enough(kind.min_samples, labels, workers)
     members = [np.flatnonzero(labels == name) for name in np.unique(labels)]
     sizes = np.array([len(member) for member in members])
@@ -156,7 +156,7 @@ def _by_dirichlet(kind: Dirichlet, labels: np.ndarray, workers: int, random: np.
 
 
 def _by_shards(kind: Shards, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Contiguous slices of the samples in label order, assigned at random."""
+    """Sort the samples by label, cut them into contiguous slices, and assign the slices at random."""
     count = kind.per_worker * workers
     if count > len(labels):
         raise DataError(
@@ -169,19 +169,19 @@ def _by_shards(kind: Shards, labels: np.ndarray, workers: int, random: np.random
 
 
 def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Worker 0 wants samples of every class, worker r of n those of int(ramp r / n) + 1 random classes; no overlap.
+    """Give worker 0 samples of every class, and worker r of n samples of int(ramp r / n) + 1 random classes.
 
-    Of each class that it holds a worker wants a random number of samples, 1 to `magic_num`. In the released code
-    every worker reads a class from its beginning, so the workers mostly hold the same samples. Here no two workers
-    hold the same sample. Where a class runs out, its holders get shares in proportion to what they want, but each at
-    least one sample, and the unevenness stays. Where a class has fewer samples than holders, the holders that want
-    the most get one each.
+    For each of its classes, a worker requests a random number of samples, from 1 to `magic_num`. In the released code
+    every worker reads a class from its beginning, so the workers mostly hold the same samples. Here the shards are
+    disjoint. If a class runs out, it is divided in proportion to the requests, with at least one sample per worker, so
+    the imbalance remains. If a class has fewer samples than requesting workers, the workers with the largest requests
+    get one sample each.
 
-    The released experiments take magic_num 3,000 for MNIST, half of the mean class, which is therefore the default
-    for any dataset. Their `ramp` is 200, for Tiny ImageNet's 200 classes: with 10 classes and fewer than 23 workers
-    every worker holds all classes, and only the numbers are uneven. A ramp of the number of classes (the released code
-    names 10 to 25 as tried) makes the low workers poor in classes. The released code's
-    later cap of r squared is not used here.
+    The released experiments use magic_num 3,000 for MNIST, half the mean class size, which is therefore the default for
+    any dataset. Their `ramp` is 200, for Tiny ImageNet's 200 classes: with 10 classes and fewer than 23 workers, every
+    worker holds all classes, and only the counts are uneven. A ramp equal to the number of classes (the released code
+    mentions trying 10 to 25) gives the low-numbered workers few classes. The released code's later cap of r squared is
+    not used here.
     """
     _check_enough(kind.min_samples, labels, workers)
     members = [random.permutation(np.flatnonzero(labels == name)) for name in np.unique(labels)]
@@ -213,14 +213,14 @@ def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.G
 
 
 def _ration(wanted: np.ndarray, supply: int) -> np.ndarray:
-    """Each worker's part of `supply`: all that it wants, or a share in proportion, at least 1 if the supply is enough.
+    """Divide `supply` among the workers: in full, or else proportionally, with at least 1 each if possible.
 
     Args:
         wanted: int64 `(k,)`, >= 0; a worker that wants 0 gets 0.
-        supply: >= 0.
+        supply: the number of available samples, >= 0.
 
     Returns:
-        int64 `(k,)`, nowhere more than wanted; the sum is the smaller of `supply` and the sum of `wanted`.
+        int64 `(k,)`, elementwise at most `wanted`; the sum is the smaller of `supply` and the sum of `wanted`.
     """
     if wanted.sum() <= supply:
         return wanted
@@ -238,19 +238,19 @@ def _ration(wanted: np.ndarray, supply: int) -> np.ndarray:
 
 
 def _by_mixed(kind: Mixed, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """A random fraction split evenly, and the rest sliced in label order; the sizes differ by at most one."""
+    """Split a random fraction evenly, and slice the rest in label order. The shard sizes differ by at most one."""
     order = random.permutation(len(labels))
     evenly, rest = np.split(order, [round(kind.even * len(labels))])
     rest = rest[np.argsort(labels[rest], kind="stable")]
     shares = np.array_split(evenly, workers)
-    # A share of the even part is never larger than an equal share of all samples. The cuts fill up the difference.
+    # A worker's piece of the even fraction never exceeds its final shard size; the sorted slices fill the rest.
     missing = [len(all_of) - len(share) for all_of, share in zip(np.array_split(order, workers), shares, strict=True)]
     cuts = np.split(rest, np.cumsum(missing)[:-1])
     return [np.concatenate(both) for both in zip(shares, cuts, strict=True)]
 
 
 def _by_people(people: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
-    """Each writer or user goes to one worker, at random; the workers' numbers of them differ by at most one."""
+    """Assign each writer or user to one random worker; the number per worker differs by at most one."""
     present = np.unique(people)
     if len(present) < workers:
         raise DataError(f"data.split: {len(present)} users are too few for {workers} workers; use fewer workers")
@@ -258,7 +258,7 @@ def _by_people(people: np.ndarray, workers: int, random: np.random.Generator) ->
 
 
 def _sampled(kind: Sample, count: int, worker: int, seed: int) -> np.ndarray:
-    """The worker's sorted part of `count` samples, at least one; the other workers have no influence on it."""
+    """Draw a worker's sorted indices from `count` samples: at least one, and independently of the other workers."""
     random = np.random.default_rng(np.random.SeedSequence([seed, worker, _PURPOSE]))
     return np.sort(random.choice(count, size=max(1, round(kind.fraction * count)), replace=False))
 
@@ -272,7 +272,7 @@ def _check_enough(min_samples: int, labels: np.ndarray, workers: int) -> None:
 
 
 def _classes_in_words(present: np.ndarray) -> str:
-    """ "classes 0 to 9", or the list where there are gaps."""
+    """Format labels as "classes 0 to 9", or as a list if there are gaps."""
     if len(present) == present[-1] - present[0] + 1:
         return f"classes {present[0]} to {present[-1]}"
     return "classes " + ", ".join(str(name) for name in present)

@@ -36,7 +36,7 @@ class _Set(NamedTuple):
     files: tuple[str, ...]
 
     def missing(self, root: Path) -> list[Path]:
-        """The files that are not there."""
+        """Return the dataset's files that do not exist."""
         return [path for name in self.files if not (path := root / self.folder / name).is_file()]
 
     def open(self, root: Path, part: Part, download: bool = False) -> Any:

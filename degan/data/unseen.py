@@ -24,14 +24,14 @@ from degan.settings.schema.data import Data, RunData
 # The reason in `LeftOut`.
 SEEN = "samples of patients that the model was trained or validated on"
 
-# A custom dataset must still have this share of a run's training samples. With fewer its preprocessing has probably
-# changed, and the digests no longer identify the others.
+# A custom dataset must still contain this fraction of a run's training samples. Otherwise its preprocessing has
+# probably changed, and the digests no longer identify the remaining samples.
 _LEAST_RECOGNISED = 0.9
 _DECLARE = "if the model has never seen this site's data, list the site in run.test_sites"
 
 
 def as_test_part(read: Reader, data: Data) -> DataSet:
-    """The dataset with an empty training part. Raises UsageError: it is unreadable, or no sample is known to be new."""
+    """Return the dataset as a test set only. Raises UsageError if it is unreadable, or no sample is provably new."""
     assert isinstance(data, RunData)
     pool = SamplePool.of_all_parts(read, data)
     runs = lineage.of_initial_weights(data)
@@ -66,7 +66,7 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
 
 
 def _of_other_workers(home: Path) -> list[set[str]]:
-    """The samples on which the other workers of this run folder train, in case they share some with this one."""
+    """Return the digests of the samples that this run's other workers train on, since this worker may share some."""
     others = [one for one in history.run_of(home).glob("w[0-9]*") if one != home] if home.name else []
     return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.of_home, others) if one]
 

@@ -1,7 +1,7 @@
-"""The validation part, on which every model is chosen: the data's own, or a fraction of the training part.
+"""The validation set, used for all model selection: provided by the data, or a fraction of the training set.
 
-The share is held out by patient, as the test part is (`degan.data.holdout`). A run's history records it, so a sample
-that has been trained on never becomes a validation sample, also after a resume with more data or a warm start.
+The fraction is held out by patient, like the test set (`degan.data.holdout`). A run's history records it, so a sample
+that has been trained on never becomes a validation sample, even after resuming with more data or after a warm start.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from degan.settings.schema.data import Data
 
 
 def with_part(whole: DataSet, data: Data) -> DataSet:
-    """The dataset with the validation part that `data.validation` asks for, unless it has one of its own."""
+    """Add the validation set that `data.validation` asks for, unless the dataset already has one."""
     if whole.valid is not None or not data.validation:
         return whole
 
@@ -55,13 +55,13 @@ def with_part(whole: DataSet, data: Data) -> DataSet:
 
 
 def _groups(train: Source) -> list[bytes]:
-    """The name of each sample's patient. The writers and users of LEAF and MovieLens are in every part."""
+    """Return each sample's group name. The writers and users of LEAF and MovieLens appear in every split."""
     groups = range(len(train)) if train.groups is None or train.people is not None else train.groups.tolist()
     return [b"validation %d" % group for group in groups]
 
 
 def _earlier_parts(earlier: History | None, contents: list[str]) -> list[bool | None]:
-    """Whether each sample was a validation sample; None for one that no run has used."""
+    """Return whether each sample was a validation sample; None for a sample that no run has used."""
     if earlier is None:
         return [None] * len(contents)
     parts = dict.fromkeys(earlier.trained, False) | dict.fromkeys(earlier.validation, True)

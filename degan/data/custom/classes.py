@@ -90,7 +90,7 @@ def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
 
 
 def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
-    """Map the labels that change when a part's `own` classes are replaced by `names`, the classes of all parts.
+    """Return the old-to-new map of the labels that change when `names` replaces one split's class list, `own`.
 
     Raises:
         DataError: a class has different labels in the two lists, and `names` does not include all of `own`.
@@ -105,14 +105,14 @@ def renumbering(own: Sequence[str], names: Sequence[str]) -> dict[int, int]:
 
 
 def agree(names: Sequence[str], parts: Sequence[Sequence[Label]]) -> tuple[tuple[str, ...], list[np.ndarray]]:
-    """Return the common class names, and each part's int64 labels; 0 for a part without labels.
+    """Return the common class names, and each split's int64 labels; 0 for a split without labels.
 
     Args:
         names: the class names; empty if the dataset does not name them.
-        parts: the labels of each part, all of one type.
+        parts: the labels of each split, all of one type.
 
     Raises:
-        DataError: a label is not one of the classes, or one part has names and another has indices.
+        DataError: a label is not one of the classes, or one split has names and another has indices.
     """
     known = [label for part in parts for label in part if label.value is not None]
     words = sorted({label.value for label in known if isinstance(label.value, str)})

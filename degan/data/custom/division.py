@@ -1,8 +1,8 @@
-"""Splits a custom dataset into training and test parts, so that no test sample has been trained on.
+"""Splits a custom dataset into training and test sets, so that no test sample has been trained on.
 
-If degan holds out the test part, duplicates stay together, and samples that an earlier start or the `init_from` run
-trained on stay in training. If the user provides the parts, test samples that the `init_from` run trained on are
-dropped. A stored run keeps its parts.
+If degan holds out the test set, duplicates stay together, and samples that an earlier start or the `init_from` run
+trained on stay in the training set. If the user provides the splits, test samples that the `init_from` run trained on
+are dropped. An existing run keeps its splits.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ MOST_COPIES = 10
 
 
 class PartAssignment(NamedTuple):
-    """The assignment of samples to parts.
+    """The assignment of samples to the training and test sets.
 
     Attributes:
-        is_test: for each sample; None if it is dropped.
+        is_test: whether each sample is a test sample; None if it is dropped.
         rules, inherited: for the run's `History`.
     """
 
@@ -35,7 +35,7 @@ class PartAssignment(NamedTuple):
 
 
 def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> PartAssignment:
-    """Assign the samples of user-provided parts. Raises DataError if a history is damaged."""
+    """Assign the samples of user-provided splits. Raises DataError if a history is damaged."""
     before = history.of_run(data)
     rules, inherited = _rules(data, before)
     are_known = overlap.copies(contents, is_test, set(inherited))
@@ -57,7 +57,7 @@ def of_one_dataset(
     """Assign the samples of a single dataset. Raises DataError if a history is damaged.
 
     Args:
-        tenth: whether each sample is in the seeded tenth; these come last.
+        tenth: whether each sample is in the default test set, a seeded 10%; these samples come last.
         groups: each sample's patient, or else its index.
     """
     before = history.of_run(data)
@@ -99,7 +99,7 @@ def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed:
     for entry in reversed((*earlier.entries, *earlier.removed)):
         parts[entry.content].append(entry.is_test)
     found = [parts[content].pop() if parts.get(content) else None for content in contents]
-    # Randomly augmented samples cannot be matched; a resumed run of such data used the seeded tenth.
+    # Randomly augmented samples cannot be matched; a resumed run of such data used the default test set.
     is_lost = is_resumed and 2 * (len(found) - found.count(None)) < len(earlier.entries)
     return [None] * len(contents) if is_lost else found
 

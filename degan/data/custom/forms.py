@@ -8,7 +8,7 @@
 | `{"x_train": images, "y_train": labels, "x_test": ..., "y_test": ...}` | two datasets |
 
 An item is a sample, a pair (sample, label), or a mapping, named tuple or dataclass with conventional field names.
-`data.label_column` can name the label's key instead; it is `column` below.
+`data.label_column` can name the label's key instead; the functions below take it as `column`.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ def datasets_of(given: Any, column: str | None = None) -> list[Any]:
 def numbers_of_parts(
     datasets: Sequence[Any], patients: Sequence[np.ndarray] | None = None
 ) -> list[tuple[Any, np.ndarray]]:
-    """Return the dataset and item indices of the training and the test part. A single dataset holds out a seeded tenth.
+    """Return the dataset and item indices of the training and test sets. A single dataset holds out a seeded 10%.
 
     Args:
-        patients: the patient of each dataset's items; the tenth then consists of whole patients.
+        patients: the patient of each dataset's items; the held-out set then consists of whole patients.
 
     Raises:
         UsageError: too many datasets, or too few samples.

@@ -30,7 +30,7 @@ def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarra
 
 
 def shared(patients: Sequence[np.ndarray]) -> list[str]:
-    """Warn of each held-out part that shares patients with the training part, which comes first."""
+    """Warn of each held-out split that shares patients with the training set, which comes first."""
     counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
     return [
         f"{count:,} of {total:,} {name} samples are from patients who also have training samples, so the {name} "

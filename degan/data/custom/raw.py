@@ -35,10 +35,10 @@ from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE, Data
 
-# The splits that do not use labels.
+# The kinds of `data.split` that do not use labels.
 WITHOUT_LABELS = ("iid", "all", "sample", "own")
 OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
-# Matches a part in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
+# Matches a split's name in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
 
@@ -113,9 +113,7 @@ class RawSource(Source):
 
 
 def is_wanted(given: Sequence[Any], column: str | None) -> bool:
-    """Whether the data stays raw: for `model`, or for a custom classifier and loss with `collate_fn` or non-class
-    targets.
-    """
+    """Whether the data stays raw: for `model`, or a custom classifier and loss with `collate_fn` or other targets."""
     if user_code.optional("model") is not None:
         return True
     if None in (user_code.optional("classifier"), user_code.optional("loss")):
@@ -143,10 +141,10 @@ def first_items(given: Sequence[Any], count: int) -> list[Any]:
 
 
 def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
-    """Build the `DataSet` from a training and a test dataset, or from one with a tenth held out. Raises UsageError.
+    """Build the `DataSet` from a training and a test dataset, or by holding out 10% of one. Raises UsageError.
 
     Args:
-        valid: the validation part; None without one.
+        valid: the validation set, if any.
     """
     if not len(datasets[0]):
         raise DataError("your dataset has no samples")
@@ -173,7 +171,7 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
 
 
 def _is_dealt(data: Data) -> bool:
-    """Whether the samples are split among workers. Folds are cut from a reading of all parts as external data."""
+    """Whether the samples are split among workers. This includes folds, whose pool is read as external data."""
     return not data.is_external or data.folds is not None
 
 
@@ -198,7 +196,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
             if table := renumbering(listed_classes(part.dataset, data), names):
                 parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
         if split not in WITHOUT_LABELS and _is_dealt(data):
-            # The labels are used only to split the samples between workers, so the validation part needs none.
+            # The labels are used only to split the samples between workers, so the validation set needs none.
             why = f"data.split.kind: {split} needs class labels"
             classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
             parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]

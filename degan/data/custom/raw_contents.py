@@ -12,7 +12,7 @@ from PIL import Image
 from degan import user_code
 from degan.data import history
 
-# Limited because the other workers wait for the pass.
+# Limits the pass over the data, because the other workers wait for it.
 MOST_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
 
 

@@ -26,7 +26,7 @@ def usual_keys(item: Any) -> list[Any]:
 
 
 def key_of(item: Any, column: str | None) -> Any:
-    """The key or the index of an item's class label; None where it has none.
+    """Return the key or the index of an item's class label; None if it has no label.
 
     Raises:
         UsageError: the item has no key `column`.

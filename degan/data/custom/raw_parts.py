@@ -1,4 +1,4 @@
-"""The parts of a raw dataset: mapping their labels to the declared classes, and the train/test split."""
+"""The splits of a raw dataset: maps their labels to the declared classes, and assigns samples to train or test."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def listed_classes(dataset: Any, data: Data) -> tuple[str, ...]:
 def as_declared(
     parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
 ) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
-    """Map the parts' labels to the declared classes. Returns the parts, classes and warnings; raises UsageError."""
+    """Map each split's labels to the declared classes. Returns the splits, classes and warnings; raises UsageError."""
     found = [
         labels_of(part, key, "data.classes and label_map need class labels", "remove these settings") for part in parts
     ]
@@ -84,10 +84,10 @@ def as_declared(
 def divided(
     parts: list[RawPart], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
 ) -> tuple[list[RawPart], History | None, list[str]]:
-    """Apply `degan.data.custom.division`, and return the training and test parts, their history, and warnings.
+    """Apply `degan.data.custom.division`, and return the training and test sets, their history, and warnings.
 
     Args:
-        digest: the digest of the given parts. A resumed run with the same digest reuses its recorded split.
+        digest: the digest of the given splits. A resumed run with the same digest reuses its recorded assignment.
     """
     before = history.of_run(data)
     if before is None and history.first_release(data) is not None:
@@ -143,7 +143,7 @@ def divided(
 
 
 def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
-    """Return the class labels of a part's items. A missing one raises UsageError, with `why` and `instead`."""
+    """Return the class labels of a split's items. A missing label raises UsageError, with `why` and `instead`."""
     labels = []
     for number in part.numbers.tolist():
         label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)

@@ -77,7 +77,7 @@ def _made(make: user_code.DatasetFactory, data: Data) -> DataSet:
 def _parts(
     given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
 ) -> tuple[list[Any], Any]:
-    """Return one dataset or (train, test), and the validation dataset or None. Raises UsageError."""
+    """Return a single dataset or (train, test), and the validation dataset or None. Raises UsageError."""
     if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
         given = [{"train": [], **given[0]}]
     datasets = [dataset for one in given for dataset in unpack(one)]
@@ -90,7 +90,7 @@ def _parts(
 
 
 class _Joined(ConcatDataset[Any]):
-    """The parts of external data as one dataset."""
+    """All splits of external data, on which no model has trained, as one dataset."""
 
     @property
     def classes(self) -> tuple[str, ...] | None:
@@ -125,7 +125,7 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
 def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
     """Build the dataset with its one-hot or float labels as classes, if that is what they mean; else None.
 
-    They are classes if a stored run read them that way, or if the classifier's loss accepts them only in that form.
+    They are classes if an existing run read them that way, or if the classifier's loss accepts them only in that form.
     """
     if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
         return None
@@ -145,10 +145,10 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
 
 
 def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
-    """Scan a training and a test dataset, or a single one from which a seeded tenth is held out.
+    """Scan a training and a test dataset, or a single dataset from which a seeded 10% is held out.
 
     Args:
-        valid: the validation part; None without one.
+        valid: the validation set, if any.
 
     Raises:
         UsageError: a sample or a label cannot be used.
@@ -214,7 +214,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             for number in range(len(of_valid)):
                 sources["valid"].take([number])
         except UsageError as error:
-            # The weights do not depend on this part, so a problem with it is only a warning.
+            # The weights do not depend on the validation set, so a problem with it is only a warning.
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
     if patients is not None:
@@ -258,7 +258,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
 
 def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
-    """Scan a validation part, and map its labels to the other parts' classes. Raises UsageError on a mismatch."""
+    """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
     scanned = _scan(items, Ranges())
     own = names_of(items.dataset, items.label_column)
     if not set(own) <= set(classes):
@@ -269,7 +269,7 @@ def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np
 def _mapped(
     part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
 ) -> tuple[_ScannedPart, np.ndarray]:
-    """Return the samples of a part that map to a class, and their labels."""
+    """Return the samples of a split that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
             left_out.add(mapped.reasons[name], f"sample {number}")
@@ -278,7 +278,7 @@ def _mapped(
 
 
 def _renumbered(names: Sequence[str], part: _ScannedPart) -> list[Label]:
-    """Renumber a part's labels by the classes of all parts, since its dataset may list fewer. Raises DataError."""
+    """Renumber a split's labels by the classes of all splits, since its dataset may list fewer. Raises DataError."""
     moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
     return [
         Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
@@ -293,7 +293,7 @@ def _divided(
     patients: np.ndarray | None,
     data: Data,
 ) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
-    """Apply `degan.data.custom.division`, and return both parts with their labels."""
+    """Apply `degan.data.custom.division`, and return the training and test sets with their labels."""
     contents = [*train.contents, *test.contents]
     given = [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
@@ -318,7 +318,7 @@ def _divided(
 
 @dataclass(frozen=True)
 class _Items:
-    """One part: a dataset, the indices of the part's items, and their declared size and channels."""
+    """One split: a dataset, the indices of the split's items, and their declared size and channels."""
 
     dataset: Any
     numbers: np.ndarray
@@ -341,7 +341,7 @@ class _Items:
 
 @dataclass(frozen=True)
 class _ScannedPart:
-    """A part after each of its items has been scanned.
+    """A split after each of its items has been scanned.
 
     Attributes:
         shape: the common shape of its samples.
@@ -366,7 +366,7 @@ class _ScannedPart:
 
 
 class OwnSource(Source):
-    """One part of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
+    """One split of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
 
     def __init__(
         self,
@@ -416,7 +416,7 @@ class OwnSource(Source):
 
 
 def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
-    """Scan each item of a part, and widen `ranges` to include its values.
+    """Scan each item of a split, and widen `ranges` to include its values.
 
     Raises:
         UsageError: a sample is unusable, or differs from the first one in shape or in the type of its label.
@@ -480,7 +480,7 @@ def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
 
 
 def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
-    """Warnings about images whose values are probably not what the user intends."""
+    """Yield warnings about images whose values are probably not what the user intends."""
     if len(shape) != 3 or data.window:
         return
     if {GREY, COLOUR} <= ranges.keys() and not data.channels:
@@ -501,7 +501,7 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
 def _part_warnings(
     train: _ScannedPart, test: _ScannedPart, labels: np.ndarray, classes: Sequence[str]
 ) -> Iterator[str]:
-    """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
+    """Yield warnings about the test set and about the labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
         yield f"the test samples have no labels, so all are treated as class {classes[0]}"
     if train.digest == test.digest:

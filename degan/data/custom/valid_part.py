@@ -1,7 +1,7 @@
-"""The validation part of a custom dataset: `{"train": ..., "valid": ..., "test": ...}`, or `dataset("valid")`.
+"""The validation set of a custom dataset: `{"train": ..., "valid": ..., "test": ...}`, or `dataset("valid")`.
 
 A `dataset(part)` function may know only "train" and "test", and return one of them for any other name. Its result
-therefore counts as a validation part only if it differs from both.
+therefore counts as a validation set only if it differs from both.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ def find(
     """Return the validation dataset, or None.
 
     Args:
-        given: the results of the user's `dataset`: a single one, or one per part.
-        datasets: the training and the test dataset in it.
-        ask: calls the user's `dataset` with the name of a part.
+        given: the results of the user's `dataset`: either a single result, or one per split.
+        datasets: the training and the test dataset in these results.
+        ask: calls the user's `dataset` with the name of a split.
         datasets_of: extracts the datasets from such a result.
 
     Raises:
-        UsageError: a part that the data names cannot be used.
+        UsageError: a validation set that the data provides cannot be used.
     """
     if len(given) == 1:
         parts = by_parts(given[0]) if isinstance(given[0], Mapping) and len(datasets) == 2 else {}
@@ -50,14 +50,14 @@ def find(
 
 
 def _is_new(valid: Any, train: Any, test: Any) -> bool:
-    # The training data may be augmented differently, so compare by length, unless the test part has that length too.
+    # The training data may be augmented differently, so compare by length, unless the test set has that length too.
     if len(valid) == len(train) != len(test):
         return False
     return not any(len(valid) == len(other) and _values(valid) == _values(other) for other in (train, test))
 
 
 def _values(dataset: Any) -> list[bytes]:
-    """The values of some items, with the same random augmentation for every dataset."""
+    """Return the values of a few items, with the same random augmentation for every dataset."""
     numbers = np.linspace(0, len(dataset) - 1, _COMPARED).astype(int).tolist()
     with user_code.same_numbers():
         leaves = [leaf for one in numbers for leaf in tree_leaves(user_code.call("dataset", dataset.__getitem__, one))]

@@ -4,15 +4,15 @@
 | --- | --- |
 | `tree` | lists the files below the root, and counts those that are not images |
 | `masks`, `patterns` | remove the segmentation masks; match `data.masks` and `data.exclude` |
-| `layout` | finds the parts and the classes among the folders |
+| `layout` | finds the splits and the classes among the folders |
 | `label_lists`, `tables` | read the labels, patients and split from files next to the images |
 | `patients` | determines each image's patient |
 | `released_rules` | guesses what the settings do not say; frozen |
-| `parts` | maps the labels to the classes, and assigns each sample to a part |
+| `parts` | maps the labels to the classes, and assigns each sample to a split |
 | `check` | scans every image before the first step, and caches its metadata |
 | `dicom`, `nifti` | read these formats; Pillow reads the others |
 | `layout_warnings` | warns of probable mistakes in the data |
-| `first_release` | reads label lists as the first release did, for its stored runs |
+| `first_release` | reads label lists as the first release did, for the runs that it started |
 | `source` | builds the dataset, and decodes the images of a batch |
 
 Names are sorted and hashed in normalised form (`degan.data.names`), so two copies of the data have the same digest.

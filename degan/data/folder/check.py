@@ -1,11 +1,11 @@
-"""Scans every image before the first step: the size and header of all, and the full content where necessary.
+"""Scans every image before the first step: always its size and header, and its full content if necessary.
 
 Each file is opened once, to hash samples of its bytes and to read its header. It is also decoded if it is in the test
-part, if its values have no fixed range, or if it lacks its format's end marker and so may be truncated.
+set, if its values have no fixed range, or if it lacks its format's end marker and so may be truncated.
 
 The metadata is cached in `$DEGAN_CACHE` (default `~/.cache/degan`), keyed by path, size, inode and timestamps, so the
 next start opens only new and changed files. One process scans while the others on its machine wait, and then read the
-cache. Each version of the reading rules (`degan.data.folder.reading`) has its own cache.
+cache. Each version of the decoding rules (`degan.data.folder.reading`) has its own cache.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 6  # of the cached metadata below; increment it when that changes
+VERSION = 6  # The format version of the cached metadata; increment it when that changes.
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -70,12 +70,13 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         kind: the kind of its values (`degan.data.pixels.kind_of`).
         size: (width, height) as stored; for DICOM and NIfTI, as displayed.
         is_animation: whether it holds more than one image.
-        values: None if the image was not decoded.
+        values: the range of its values; None if the image was not decoded.
         frames: its number of frames or slices; 0 for a DICOM file that is not an image.
         blank: the indices of the constant slices.
         identifiers, window, has_text: for a DICOM file, as in `degan.data.folder.dicom.DicomHeader`.
         image_type, planes, is_revised: likewise, and also for a NIfTI file.
-        pixels: a digest that duplicates share even if their headers differ; "" for a blank or a large ordinary image.
+        pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
+            image.
     """
 
     marks: tuple[int, ...]
@@ -122,7 +123,7 @@ class Checker:
         """Return the metadata of these images, in order. Those in `test` are fully decoded.
 
         Raises:
-            DataError: images cannot be read; the message names the first, and their number.
+            DataError: images cannot be read; the message names the first such image, and their number.
         """
         tested = {file.key for file in test}
         known = self._known
@@ -209,7 +210,7 @@ def _scan_files(
         for file in some:
             try:
                 known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in tested))
-            except Exception as error:  # The decoders raise many types.
+            except Exception as error:  # The decoders raise many exception types.
                 # A traceback would keep the pixels in memory.
                 errors.append((file, error.with_traceback(None)))
 
@@ -279,9 +280,9 @@ def _scan_nifti(path: Path, file: ImageFile, digest: str, reading: Reading) -> I
 
 
 def _of_small_image(stream: BinaryIO) -> str:
-    """The digest of an image's pixels; "" for a blank image, and for one that cannot be decoded."""
+    """Return the digest of an image's pixels; "" for a blank or undecodable image."""
     stream.seek(0)
-    with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many types.
+    with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many exception types.
         values = np.asarray(image if kind_of(image.mode) in WIDE else image.convert("RGBA"))
         if (values != values[0, 0]).any():
             return sha256_of([repr(values.shape).encode(), values])[:16]
@@ -358,7 +359,7 @@ def _cache_lock(cache: Path | None) -> contextlib.ExitStack:
 
 
 def _read(cache: Path | None) -> _Known:
-    """The content of the cache; empty if the file is missing or damaged."""
+    """Return the content of the cache; empty if the file is missing or damaged."""
     try:
         return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_Known)
     except (OSError, msgspec.MsgspecError):

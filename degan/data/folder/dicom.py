@@ -3,13 +3,13 @@
 Grey values are rescaled by the modality LUT. The first of these that applies then defines black and white:
 
 1. `data.window`, unless the file has 8 bits,
-2. for CT the dataset's one range (`degan.data.folder.medical.ct_scale`),
+2. for CT, a single intensity range for the whole dataset (`degan.data.folder.medical.ct_scale`),
 3. the file's own window, or its VOI LUT,
 4. the range of the stored bits if they are fewer than 16,
 5. the rule of `degan.data.pixels` over the whole dataset.
 
 MONOCHROME1 is inverted afterwards, and a cross-section is reoriented (`geometry`). Of the fields that identify a
-patient, only hashes of three identifiers are kept, for the hold-out.
+patient, only hashes of three identifiers are kept, to split train and test data by patient, study or series.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class DicomHeader(NamedTuple):
         kind: the kind of the values (`degan.data.pixels`).
         size: (width, height) of the first frame, as displayed.
         frames: the number of frames; 0 for a file that is not an image, such as a report or a segmentation.
-        identifiers: a hash of each of `IDENTIFIERS`; "" where the file has none.
+        identifiers: a hash of each of `IDENTIFIERS`; "" if the file has none.
         window: the display window (lowest, highest) of a CT image; else None.
         is_complete: whether the length of the file proves that all pixels are there.
         has_text: whether the header says that text is burned into the pixels.
         image_type: as in `degan.data.folder.reading`.
         planes: the distinct planes of its frames; empty if the file states no orientation.
-        is_revised: whether version 1 of the reading rules may give different pixels.
-        pixels_at: the offset of the pixels in the file; 0 where it is not known.
+        is_revised: whether version 1 of the decoding rules may give different pixels.
+        pixels_at: the offset of the pixels in the file; 0 if it is not known.
     """
 
     kind: str
@@ -161,8 +161,8 @@ def images(
     """Yield these frames as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio.
 
     Args:
-        scales: the scale for each kind of value with more than 8 bits. One for `CT` or `OWN_RANGE` overrides the files'
-            own.
+        scales: the scale for each kind of value with more than 8 bits. An entry for `CT` or `OWN_RANGE` overrides the
+            window in each file's header.
     """
     dataset = _dataset(path)
     for number, frame in zip(numbers, _frames(dataset, numbers), strict=True):
@@ -205,7 +205,7 @@ def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarr
 def _needs_plugin(syntax: str) -> bool:
     """Whether `dicom_jpeg` must decode this transfer syntax. Raises DataError if no decoder is installed.
 
-    pylibjpeg takes precedence if installed, because decoders round lossy JPEG differently and stored runs used it.
+    pylibjpeg takes precedence if installed, because decoders round lossy JPEG differently and existing runs used it.
     """
     if syntax not in dicom_jpeg.DECODER_DEPENDENCIES:
         return False
@@ -225,7 +225,7 @@ def _image_type(dataset: Any, sop_class: str) -> str:
 
 
 def _terms(dataset: Any) -> list[str]:
-    """The values of ImageType."""
+    """Return the values of ImageType."""
     terms = dataset.get("ImageType") or ()
     return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
 
@@ -344,7 +344,7 @@ def _own_scale(dataset: Any, number: int) -> Scale | None:
 
 
 def _window(item: Any) -> Scale | None:
-    """The first window of a header, by PS3.3 C.11.2.1.2."""
+    """Return the first window of a header, by PS3.3 C.11.2.1.2."""
     centre, width = _first(item.get("WindowCenter")), _first(item.get("WindowWidth"))
     if centre is None or width is None:
         return None
@@ -363,7 +363,7 @@ def _item(dataset: Any, number: int, sequence: str) -> Any:
 
 
 def _numbers(item: Any, keyword: str) -> list[float]:
-    """The numbers of an attribute with several values; none for one that is empty or invalid."""
+    """Return the numbers of a multi-valued attribute; [] if it is empty or invalid."""
     try:
         return [float(value) for value in item.get(keyword) or ()]
     except (TypeError, ValueError):
@@ -371,7 +371,7 @@ def _numbers(item: Any, keyword: str) -> list[float]:
 
 
 def _first(value: Any) -> float | None:
-    """The first number of an attribute; None for an empty one."""
+    """Return the first number of an attribute; None if it is empty."""
     if value is None or value == "":
         return None
     return float(value) if isinstance(value, int | float | str) else float(value[0])

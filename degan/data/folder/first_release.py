@@ -1,7 +1,7 @@
-"""Label lists as the first release read them, for its stored runs: their parts and digests must not change.
+"""Reads label lists as the first release did, so that the splits and digests of its runs do not change.
 
 In that release, several folders with images were always the classes, whatever a list said, and the first column with a
-conventional title held the labels.
+recognised header held the labels.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class SliceView(NamedTuple):
     """The transform from a stored slice to its display orientation.
 
     Attributes:
-        plane: "" where the file gives no directions.
+        plane: the anatomical plane; "" if the file gives no directions.
         is_transposed: whether rows and columns are exchanged.
         steps: the step of the rows and of the columns after transposing; -1 flips.
         aspect: a pixel's height divided by its width, after transposing.
@@ -62,11 +62,11 @@ class SliceView(NamedTuple):
 
 
 def view_of(directions: Sequence[float], spacing: Sequence[float]) -> SliceView:
-    """The view of a slice. Directions or spacings that are missing or invalid change nothing.
+    """Return the display transform of a slice. Missing or invalid directions and spacings are ignored.
 
     Args:
         directions: three numbers along a row, then three along a column, as in ImageOrientationPatient.
-        spacing: between the rows and between the columns, as in PixelSpacing.
+        spacing: the distance between the rows and between the columns, as in PixelSpacing.
     """
     is_spaced = len(spacing) == 2 and all(0 < length < math.inf for length in spacing)
     aspect = spacing[0] / spacing[1] if is_spaced else 1.0

@@ -1,4 +1,4 @@
-"""Label lists: files that give each image its label, patient and part. Their labels take precedence over folders.
+"""Label lists: files that give each image its label, patient and split. Their labels take precedence over folders.
 
 | file | content |
 | --- | --- |
@@ -6,7 +6,7 @@
 | `dataset.json` of StyleGAN's dataset_tool | `{"labels": [["00000/img00000000.png", 6], ...]}`, or `{"labels": null}` |
 
 A list is next to its images, or in a parent folder. A row names an image, or a folder and thus all images in it.
-Settings name the columns. By default the titles `label`, `split` and `patient_id` are used; failing that,
+Settings name the columns. By default the headers `label`, `split` and `patient_id` are used; failing that,
 `released_rules` guesses, with a warning. Ambiguous information is ignored with a warning, unless a setting requires it.
 """
 
@@ -41,14 +41,14 @@ PIECE = re.compile("[0-9]{5}")
 STYLEGAN = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
 _NOT_USED = "a list is not used, although it may name patients or parts (list it in data.exclude to silence this)"
-# For each role of a column: its setting, and the normalised titles that are recognised without it.
+# For each role of a column: its setting, and the normalised headers that are recognised without it.
 _KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
 _STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
 _MEANINGS = {"labels": "the labels", "patients": "the patient", "split": "the parts"}
 
 
 class ListColumn(NamedTuple):
-    """A column of a list: the list's path, the title, and the values by the path of each image that has one."""
+    """A column of a label list: the list's path, the column's header, and its values by image path."""
 
     path: str
     title: str
@@ -56,7 +56,7 @@ class ListColumn(NamedTuple):
 
 
 class UnclearList(NamedTuple):
-    """A list that yields no labels: the error, the folder that it covers, and the title closest to `label`."""
+    """A list that yields no labels: the error, the folder that it covers, and the header closest to `label`."""
 
     error: UsageError
     place: Folder
@@ -64,12 +64,13 @@ class UnclearList(NamedTuple):
 
 
 class Lists:
-    """What the label lists say about the images below a folder. This base class reads no list.
+    """The labels, patients and splits read from the label lists below a folder. This base class reads no list.
 
     Attributes:
-        used: by the path of each used list, its roles: "labels", "patients" or "split".
-        labels, patients, parts: by the path of each image that has one. A part is "train", "test" or "valid".
-        guessed_patients: the columns whose titles suggest a patient ID; see `degan.data.folder.patients`.
+        used: the roles of each used list, by its path: "labels", "patients" or "split".
+        labels, patients, parts: each image's label, patient and split, by image path. A split is "train", "test" or
+            "valid".
+        guessed_patients: the columns whose headers suggest a patient ID; see `degan.data.folder.patients`.
         others: the unused columns in which a value repeats.
         unclear: the lists whose labels are not used.
         errors: the errors of all skipped lists.
@@ -142,7 +143,7 @@ class LabelLists(Lists):
                 )
 
     def _lists(self, tree: Folder) -> list[tuple[Folder, str]]:
-        """Each list, with the folder whose images it names."""
+        """Return each list, with the folder whose images it names."""
         if self._data.label_file is None:
             return [(place, path) for place in tree.walk() for path in place.lists]
         path = str(expand(self._data.label_file, "data.label_file"))
@@ -255,7 +256,7 @@ class LabelLists(Lists):
     def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
-            # Only for the warning about patients in two parts.
+            # Only for the warning about patients in two splits.
             return next((column for column in table.named(_STANDARD["patients"]) if column != labels), None)
         if name is not None and (columns := _titled(table, name)):
             return columns[0]
@@ -422,7 +423,7 @@ def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
 
 
 def _titled(table: LabelTable, name: str) -> list[int]:
-    """Return the column with exactly this title, or else the non-empty ones that match up to case and punctuation."""
+    """Return the column with exactly this header, or else the non-empty ones that match up to case and punctuation."""
     return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
 
 
@@ -440,7 +441,7 @@ def _named_column(table: LabelTable, key: str, name: str) -> int:
 def _values(
     table: LabelTable, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
 ) -> dict[str, str]:
-    """The value of each image in a column.
+    """Return each image's value in a column, by image path.
 
     Args:
         rows: each row with the paths of its images.
@@ -463,7 +464,7 @@ def _values(
 
 
 def _parts(table: LabelTable, column: int) -> dict[str, str]:
-    """Map the values of the split column to parts. Raises DataError if the training part is unclear."""
+    """Map the split column's values to "train", "test" or "valid". Raises DataError if the training set is unclear."""
     values = sorted(table.values(column))
     answers = FLAGS.get(tables.plain(table.titles[column]))
     if answers and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
@@ -491,5 +492,5 @@ def _loose(name: str) -> bytes:
 
 
 def _order(label: str) -> tuple[int, bytes]:
-    """The sort key for labels: numbers in numeric order, then words."""
+    """Return the sort key for labels: numbers in numeric order, then words."""
     return (int(label), b"") if re.fullmatch("[0-9]{1,9}", label) else (10**9, normal(label))

@@ -1,13 +1,13 @@
-"""Finds the folders of the training, test and validation parts, or explains in one line why they are ambiguous.
+"""Finds the folders of the training, test and validation splits, or explains in one line why they are ambiguous.
 
-    root/train/<class>/...  root/test/<class>/...     parts with conventional names, in any case (see `role`)
+    root/train/<class>/...  root/test/<class>/...     splits with conventional names, in any case (see `role`)
     root/images/train/...   root/images/test/...      the same, one level deeper
-    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part if there is no other
-    root/<class>/...                                  no parts: a tenth of every class is held out (`parts`)
+    root/train/<class>/...  root/valid/<class>/...    the validation set is the test set if there is no other
+    root/<class>/...                                  no splits: a tenth of every class is held out (`parts`)
 
 A label list replaces class folders (`label_lists`). Images with neither form one class. A folder that could be either a
-part or a class stops the run, because a wrong guess would train on the test part. If `data.part_folders` names the
-parts, folder names are not interpreted.
+split or a class stops the run, because a wrong guess would train on the test set. If `data.part_folders` names the
+splits, folder names are not interpreted. A "role" is the standard name of a split: "train", "test" or "valid".
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ EXPECTED = (
     "images, or one sub-folder of images per class, in data.root itself or in data.root/train (and data.root/test)"
 )
 
-# The names of part folders that are recognised without a warning.
+# The names of split folders that are recognised without a warning.
 _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
 class FolderLayout:
-    """The class folders of each part. With a label list, there is one virtual folder per label.
+    """The class folders of each split. With a label list, there is one virtual folder per label.
 
     Attributes:
-        classes: those of the training part.
-        tested: those of the test part; None where no folder is set apart for testing.
-        origin: a description of where the parts come from.
-        lists: what the label lists say about the images.
+        classes: the class folders of the training set.
+        tested: the class folders of the test set; None if there is no test folder.
+        origin: a description of how the splits were determined.
+        lists: the labels, patients and splits read from label lists.
         rules: the version of the rules by which the folder is read.
-        validated: those of a validation part beside the test part.
+        validated: the class folders of the validation set, if there is also a test set.
     """
 
     classes: list[Folder]
@@ -62,7 +62,7 @@ class FolderLayout:
 
     @property
     def names(self) -> list[str]:
-        """The names of the training part's class folders."""
+        """The names of the training set's class folders."""
         return [shown(folder.name) for folder in self.classes]
 
     @property
@@ -72,7 +72,7 @@ class FolderLayout:
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
-        """By image path: the name of its folder at the first level below its class at which the paths diverge."""
+        """Map each image path to its sub-folder within its class, skipping levels that all the class's images share."""
         names: dict[str, str] = {}
         groups = [folder.all_images() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
@@ -90,10 +90,10 @@ class FolderLayout:
 
 
 def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> FolderLayout:
-    """Find the parts and the classes in a folder.
+    """Find the splits and the classes in a folder.
 
     Args:
-        left_out: receives the masks, the images outside all parts, and the folders without images.
+        left_out: receives the masks, the images outside all splits, and the folders without images.
 
     Raises:
         UsageError: there are no images, or the layout is ambiguous.
@@ -174,7 +174,7 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
     """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
 
     Args:
-        parts: the training part first.
+        parts: the folder of each split, with the training folder first.
 
     Raises:
         UsageError: the list's own error, if neither fallback exists.
@@ -212,11 +212,11 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
             raise error
 
 
-# --- parts ----------------------------------------------------------------------------------------
+# --- splits ---------------------------------------------------------------------------------------
 
 
 def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
-    """The folders of `data.part_folders` by their roles, in the order of `WORDS`. Raises DataError."""
+    """Return the folders of `data.part_folders` by role, in the order of `WORDS`. Raises DataError."""
     folders = {normal(folder.path): folder for folder in tree.walk()}
     parts = {}
     for its_role, path in (data.part_folders or {}).items():
@@ -231,7 +231,7 @@ def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folde
 
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
-    """Return the folder that holds the parts (or the classes), and the parts by role, with training first."""
+    """Return the folder that holds the splits (or the classes), and the splits by role, with training first."""
     place = _place_of_parts(tree, left_out)
     if not roles(place.folders):
         return place, {}
@@ -241,7 +241,7 @@ def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder
 
 
 def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
-    """The folder whose sub-folders are the parts, or the classes."""
+    """Return the folder whose sub-folders are the splits, or the classes."""
     place = tree
     while not roles(place.folders) and (part := next(_parts_below(place), None)):
         if len(place.filled) > 1:
@@ -256,7 +256,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
 
 
 def _parts_below(folder: Folder) -> Iterator[Folder]:
-    """Yield the folders at any depth that have images and are named like a part."""
+    """Yield the folders at any depth that have images and are named like a split."""
     named = roles(folder.folders)
     for inner in folder.filled:
         if inner.path in named:
@@ -267,7 +267,7 @@ def _parts_below(folder: Folder) -> Iterator[Folder]:
 def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
     """Return the training folder, and the evaluation folders by role, with "test" first.
 
-    External data is never trained on, so any of its parts can stand in for the training part.
+    External data is never trained on, so any of its splits can stand in for the training set.
     """
     named = roles(place.folders)
     parts = {}
@@ -298,7 +298,7 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
 
 
 def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
-    """Return the role of the test part: the first one whose images are sorted into classes."""
+    """Return the role of the test set: the first split whose images are sorted into classes."""
     sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
         sorted_roles = [its_role for its_role, part in tests.items() if part.has_images]
@@ -315,7 +315,7 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
 
 
 def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
-    """Return the class folders of the validation part; [] if its images are not in classes, which is not an error."""
+    """Return the class folders of the validation set; [] if its images are not in classes, which is not an error."""
     try:
         found = classes_of("valid")
     except DataError:
@@ -351,7 +351,7 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
     """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:
-        by_names: whether parts are recognised by their names, so that no class may have such a name.
+        by_names: whether splits are recognised by their names, so that no class may have such a name.
 
     Raises:
         DataError: there are no images, or all images of a folder are broken links.
@@ -396,7 +396,7 @@ def _leave_out_loose(folder: Folder, left_out: LeftOut) -> None:
 
 
 def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) -> None:
-    """Refuse a test class that the training part lacks."""
+    """Refuse a test class that the training set lacks."""
     known = {normal(folder.name) for folder in classes}
     for folder in tested:
         if normal(folder.name) not in known:

@@ -22,7 +22,7 @@ _LEAST_SPAN = 16
 _FEW_FOLDERS = 4
 # The name that StyleGAN's dataset_tool gives to an image.
 _OF_PIECE = re.compile(r"img[0-9]{8}\.")
-# The reasons for skipping that may lose a class or an image.
+# The skip reasons that may mean a lost class or image, each with its warning.
 _LOSSES = {
     OTHERS: "class folders have other files but no images",
     UNLISTED: "images have no label in the list of labels, and are left out",
@@ -34,7 +34,7 @@ _OF_LABELS = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNOREC
 
 
 def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
-    """The warnings about the classes, and about what is left out."""
+    """Yield warnings about the classes, and about what is left out."""
     yield from parts.warnings
     classes = parts.names
     inside = _names_inside(layout.classes[0])
@@ -78,7 +78,7 @@ def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) 
 
 
 def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
-    """Warn of sub-folders that may be patients, and that span the training and test parts."""
+    """Warn of sub-folders that may be patients, and that span the training and test sets."""
     if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
         # A small number of sub-folders more often means image types than patients.
@@ -91,7 +91,7 @@ def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Ite
 
 
 def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
-    """The warnings about the files, and about their values."""
+    """Yield warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
     if again := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
         first = shown(paths[again[0].place])

@@ -31,7 +31,7 @@ _ENOUGH_VOLUMES = 6
 
 
 def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> None:
-    """Take the masks out of a folder and its sub-folders, and count them in `left_out`."""
+    """Remove the masks from a folder and its sub-folders, and count them in `left_out`."""
     if data.masks is None:
         masks = _guessed(tree, data, rules, guesses)
     else:
@@ -103,7 +103,7 @@ def _counts(root: Path, file: ImageFile) -> np.ndarray | None:
             values = np.stack(list(dicom.values(path, Reading())))
         else:
             values = nifti.read(path, Reading()).slices
-    except Exception:  # The decoders raise many types.
+    except Exception:  # The decoders raise many exception types.
         return None
     if values.ndim == 4:
         values = values.astype(np.int64) @ 256 ** np.arange(values.shape[3])

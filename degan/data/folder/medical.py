@@ -70,10 +70,10 @@ def select(
 def select_valid(
     labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
 ) -> LabelledFiles:
-    """Like `select`, for the validation part. Call it afterwards, so that it cannot affect the other parts.
+    """Like `select`, for the validation set. Call it afterwards, so that it cannot affect the other splits.
 
     Args:
-        facts: the metadata of all parts.
+        facts: the metadata of the files of all splits.
     """
     if reading.is_first:
         return labelled
@@ -94,7 +94,7 @@ def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Read
 
 
 def revision(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
-    """Return what the reading rules add to the data's digest; nothing if version 1 gives the same samples."""
+    """Return what the decoding rules add to the data's digest; nothing if version 1 gives the same samples."""
     scale = ct_scale(files, data, reading).get(CT)
     is_rescaled = scale and any(facts.window and Scale(*facts.window) != scale for facts in files.values())
     is_revised = is_rescaled or any(facts.is_revised for facts in files.values())
@@ -102,7 +102,7 @@ def revision(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Read
 
 
 def of_ranges(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
-    """The warnings about ranges that `data.window` should replace."""
+    """Yield warnings about ranges that `data.window` should replace."""
     if data.window:
         return
     windows = {Scale(*facts.window) for facts in files.values() if facts.window}

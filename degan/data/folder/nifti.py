@@ -38,7 +38,7 @@ class Volume(NamedTuple):
         is_series: whether the file has more volumes than this one.
         view: the plane and pixel aspect ratio of `slices`, which are already reoriented.
         image_type: as in `degan.data.folder.reading`.
-        is_revised: whether version 1 of the reading rules gives different slices.
+        is_revised: whether version 1 of the decoding rules gives different slices.
     """
 
     slices: np.ndarray
@@ -50,7 +50,7 @@ class Volume(NamedTuple):
 
 
 def subject(path: str) -> str:
-    """The subject in a file's name, such as sub-01; "" without one."""
+    """Return the BIDS subject in a file name, such as sub-01; "" if there is none."""
     found = _BIDS.search(path)
     return found[1] if found else ""
 
@@ -112,14 +112,14 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
 
 
 def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
-    """Slice by version 1 of the reading rules: axially, but a single slice as stored."""
+    """Slice by version 1 of the decoding rules: axially, but a single slice as stored."""
     if values.shape[2] > 1 or values.shape[:2] == (1, 1):
         values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]
     return values.transpose(2, 1, 0)
 
 
 def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
-    """Values of any type as finite real numbers, and their kind."""
+    """Convert values of any dtype to finite real numbers, and return them with their kind."""
     if values.dtype.names:
         return np.stack([values[band] for band in "RGB"], axis=-1), COLOUR
     if values.dtype.kind == "c":

@@ -1,8 +1,8 @@
-"""Assigns each image of a folder to a part.
+"""Assigns each image of a folder to a split.
 
-The first of these that applies decides: a split column, the part folders, the run's history, the hold-out. The hold-out
-keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights were
-trained on are never tested (`degan.data.overlap`).
+The first of these that applies decides: a split column, the split folders, the run's history, the hold-out. The
+hold-out keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights
+were trained on are never tested (`degan.data.overlap`).
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ class ImageRecord(NamedTuple):
 
 @dataclass
 class AssignedSamples:
-    """The samples of a folder, with their parts.
+    """The samples of a folder, with their splits.
 
     Attributes:
         names: the class names.
         records: sorted by label and name.
-        is_test: for each sample.
+        is_test: whether each sample is a test sample.
         matches: each sample's entry in the run's history.
-        origin: a description of where the parts come from.
+        origin: a description of how the splits were determined.
         patients: each sample's patient; "" if it is unknown.
         contents: each sample's digest as in a history, or a unique placeholder until it is known.
         pixels: likewise, but equal for all duplicates of an image.
@@ -75,11 +75,11 @@ class AssignedSamples:
     warnings: list[str] = field(default_factory=list)
 
     def of(self, is_test: bool) -> list[ImageRecord]:
-        """Return the samples of one part."""
+        """Return the samples of the test set or of the training set."""
         return [record for record, its in zip(self.records, self.is_test, strict=True) if its == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
-        """Return a group number for each image of one part, shared within a patient or file, and by duplicates."""
+        """Return a group number for each image of one split, shared within a patient or file, and by duplicates."""
         numbers: dict[bytes, int] = {}
         samples = zip(self.joined(self.of_patients) if joins_copies else self.of_patients, self.is_test, strict=True)
         return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
@@ -112,8 +112,8 @@ class LabelledFiles(NamedTuple):
 
     Attributes:
         records: one per file, sorted by label and name.
-        is_test: by the path of each file; None where the data names no test part.
-        valid: the files of the data's own validation part, which are not among `records`.
+        is_test: whether each file is a test file, by path; None if the data provides no test set.
+        valid: the files of the validation set that the data provides, which are not among `records`.
     """
 
     names: tuple[str, ...]
@@ -182,10 +182,10 @@ def _validated(layout: FolderLayout, names: tuple[str, ...], data: Data, left_ou
 
 @dataclass(frozen=True)
 class Divider:
-    """Assigns each sample to a part.
+    """Assigns each sample to a split.
 
     Attributes:
-        earlier: a history whose samples keep their parts.
+        earlier: a history whose samples keep their splits.
         is_resumed: whether `earlier` is the run's own history.
         inherited: the digests of the samples that the initial weights were trained on.
     """
@@ -199,7 +199,7 @@ class Divider:
     inherited: frozenset[str]
 
     def divide(self, facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut) -> AssignedSamples:
-        """Split the samples into the training and test parts.
+        """Split the samples into the training and test sets.
 
         Args:
             facts: the metadata of all DICOM and NIfTI files or, with a history, of all files. Duplicates are found only
@@ -243,7 +243,7 @@ class Divider:
         parts: AssignedSamples,
         left_out: LeftOut,
     ) -> AssignedSamples:
-        """Return the frames of the data's own validation part, none of which is marked as a test sample."""
+        """Return the frames of the provided validation set, none of which is marked as a test sample."""
         valid = self._undivided(files, facts, left_out)
         valid = _without_copies(
             valid, [True] * len(valid.records), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
@@ -335,7 +335,7 @@ class Divider:
 
 
 def content_of(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
-    """A digest of a sample's content."""
+    """Return the digest of a sample's content."""
     return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 

@@ -1,6 +1,6 @@
 """Determines each image's patient: from `data.group_by`, a list's column, DICOM's PatientID, or the BIDS subject.
 
-Without the setting, an ID that all images share is ignored, and a guessed column must have plausible patient IDs.
+Without `data.group_by`, an ID that all images share is ignored, and a guessed column must have plausible patient IDs.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Patients:
             name_repeating(values, list(labels.values()), guesses)
 
     def of(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
-        """The patient of each file; "" where nothing names one."""
+        """Return the patient of each file; "" if it is unknown."""
         if self._layout.is_first_release or self._group_by == NONE:
             return [""] * len(files)
         if self._group_by == FOLDER:
@@ -151,7 +151,7 @@ class Patients:
             )
 
     def _take(self, column: ListColumn) -> bool:
-        """Use a column titled like a patient ID unless the data contradicts that, and return whether it is used."""
+        """Use a guessed patient ID column unless the data contradicts it, and return whether it is used."""
         values = set(column.values.values())
         title = f"the column {shown(column.title)} of {shown(column.path)}"
         if_it_is = f"if it names the patients, write {line('group_by', column.title)}"
@@ -177,7 +177,7 @@ class Patients:
         return True
 
     def _key_of_files(self) -> str:
-        """The value of `data.group_by` for the patients that the files themselves name."""
+        """Return the value of `data.group_by` that selects the patient IDs in the files' headers or names."""
         headers = [self._facts[file].identifiers for file in self._files if file in self._facts]
         for number, key in enumerate(dicom.IDENTIFIERS):
             if any(header and header[number] not in self._empty for header in headers):

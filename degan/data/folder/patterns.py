@@ -25,7 +25,7 @@ def matches(pattern: str, path: str) -> bool:
 
 
 def describe(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]]:
-    """A few patterns that match all of `paths` and none of `others`, each with the paths that it adds."""
+    """Return a few patterns that match all `paths` and no `others`, each with the paths that it newly matches."""
     found: dict[str, list[str]] = {}
     rest = list(paths)
     while rest and len(found) < _MOST_PATTERNS:
@@ -45,7 +45,7 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 
 
 def _candidates(path: str) -> Iterator[str]:
-    """Patterns that match a path, the most readable first."""
+    """Yield patterns that match a path, the most readable first."""
 
     def general(text: str) -> str:
         return re.sub(r"\*?\d+\*?", "*", text)

@@ -1,4 +1,4 @@
-"""The versioned rules by which DICOM and NIfTI files become samples. A run's history pins its first version.
+"""The versioned rules for decoding DICOM and NIfTI files. A run's history pins the version of its first start.
 
 | version | rules |
 | --- | --- |
@@ -20,7 +20,7 @@ CAPTURE, LOCALISER, MASK, SCREEN = "secondary_captures", "localisers", "masks", 
 
 
 class Reading(NamedTuple):
-    """How a run reads its files: the version of the rules, and `data.plane`."""
+    """How a run decodes its files: the version of the rules, and `data.plane`."""
 
     version: int = LATEST
     plane: str | None = None

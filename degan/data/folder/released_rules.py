@@ -1,13 +1,14 @@
-"""The rules by which degan guesses what the settings do not say. They are frozen, because stored runs depend on them.
+"""The rules by which degan guesses what the settings do not say. They are frozen, because existing runs depend on them.
 
 | guess | setting that replaces it |
 | --- | --- |
-| which folders are parts | `data.part_folders` |
+| which folders are splits | `data.part_folders` |
 | which files are masks | `data.masks` |
 | the columns of a label list | `data.file_column`, `data.label_column`, `data.part_column`, `data.group_by` |
 | whether the folders are patients, or the classes of a list | `data.label_column` |
 
-Do not add rules or words here. The callers warn of each guess and, for a new run, drop one that the data contradicts.
+Do not add rules or words here. The callers warn of each guess and, for a new run, drop any guess that the data
+contradicts.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from degan.data.folder.tables import LabelTable, plain
 from degan.data.folder.tree import DICOM, Folder, ImageFile, names_a_file, stem_of
 from degan.data.names import shown
 
-# --- parts ----------------------------------------------------------------------------------------
+# --- splits ---------------------------------------------------------------------------------------
 
 _AROUND = r"(?:images?|imgs?|pictures?|pics?|photos?|data|dataset|set|split|part|samples?|seg)"
 WORDS = {
@@ -36,8 +37,8 @@ _ROLES = {
 }
 # trainA is "train" and "A".
 BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Za-z])(?=\d)")
-# Names that could mean a part: a word for a part, or a long one as a suffix, as in xtrain. "strain" and "contest" match
-# too, so only siblings that match both patterns are ambiguous.
+# Names that could mean a split: a word for a split, or a long such word as a suffix, as in xtrain. "strain" and
+# "contest" match too, so only siblings that match both patterns are ambiguous.
 TRAINS, TESTS = (
     re.compile(rf"(?:(?<![^\W\d_])(?:{words})|{long})(?![^\W\d_])")
     for words, long in (
@@ -49,14 +50,14 @@ _PART_OF = {word: role for role, words in WORDS.items() for word in words.split(
 
 
 def role(name: str) -> str | None:
-    """Return the part that a folder name conventionally means: "train", "test", "valid" or None."""
+    """Return the split that a folder name conventionally means: "train", "test", "valid" or None."""
     return next((role for role, words in _ROLES.items() if words.fullmatch(name.strip().casefold())), None)
 
 
 def roles(folders: Sequence[Folder]) -> dict[str, str]:
-    """The part that each of these siblings holds, by path: by its name alone, or as one of a pair.
+    """Return the split that each sibling folder holds, by path; inferred from its name alone, or from a pair of names.
 
-    `mnist_train` and `mnist_test` are a pair: each has one word for a part, and the rest of their names is the same.
+    `mnist_train` and `mnist_test` are a pair: each has one word for a split, and the rest of their names is the same.
     """
     parts = {folder.path: part for folder in folders if (part := role(folder.name))}
     pairs: dict[tuple[str, ...], dict[str, str]] = {}
@@ -93,7 +94,7 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[ImageFile]
         images/3.png, masks/3.png   also labels/, annotations/, imagesTr/ and labelsTr/
 
     Such a file is a mask only if its image exists. If the names only hint at masks (3_lesion.png, or SegmentationClass/
-    next to JPEGImages/), the masks must be flat and the other images must not be.
+    next to JPEGImages/), the masks must be flat (have few distinct values) and the other images must not be.
 
     Args:
         labels: the declared labels; a folder with such a name is a class.
@@ -150,18 +151,18 @@ def _is_named_mask(file: ImageFile) -> bool:
 
 
 def _core(mask: ImageFile) -> str:
-    """The name of a mask without its word for a mask."""
+    """Return a mask's file stem without the word that marks it as a mask, such as `_seg`."""
     return _WORD_FOR_MASK.sub("", _stem(mask)).strip("_-. ")
 
 
 def _names(image: ImageFile) -> tuple[str, str]:
-    """The name of an image, and the same without its word for an image."""
+    """Return an image's file stem, with and without the word that marks it as an image, such as `_img`."""
     return _stem(image), _WORD_FOR_IMAGE.sub("", _stem(image)).strip("_-. ")
 
 
 # --- columns --------------------------------------------------------------------------------------
 
-# Column titles as normalised by `plain`, the most reliable first.
+# Column headers as normalised by `plain`, the most reliable first.
 FILES = ("filename", "filepath", "imagepath", "imagename", "imageid", "file", "image", "path", "id", "name")
 LABELS = ("label", "labels", "classname", "class", "category", "target")
 DIAGNOSES = ("diagnosis", "dx", "finding", "findings", "findinglabels")
@@ -174,9 +175,9 @@ PATIENTS = (
     *("patientname", "pid", "mrn", "subject", "participant", "caseid", "case", "lesionid"),
 )
 SPLITS = ("split", "datasplit", "traintest", "traintestsplit", "partition")
-# These are the split only if their values are the names of parts.
+# A column with one of these headers is the split column only if its values are names of splits.
 MAYBE_SPLITS = ("set", "subset", "dataset", "datasets", "part", "phase", "usage", "fold")
-# Boolean columns, with the parts that true and false mean.
+# Boolean columns, with the splits that true and false mean.
 FLAGS = {
     **dict.fromkeys(("istrain", "istraining"), ("train", "test")),
     **dict.fromkeys(("istest", "istesting"), ("test", "train")),
@@ -190,10 +191,10 @@ YES, NO = ("1", "true", "yes"), ("0", "false", "no")
 
 
 def file_columns(table: LabelTable, matches: Callable[[int], int], labels: Sequence[int]) -> list[int]:
-    """The columns that may name the images, or their folders; the first is taken.
+    """Return the columns that may name the images or their folders, the best candidate first.
 
     Args:
-        matches: how many different cells of a column name an image or a folder.
+        matches: returns how many distinct cells of a column name an image or a folder.
         labels: the columns that may hold the labels.
     """
     usual = table.named(FILES)
@@ -214,7 +215,7 @@ def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bo
     """Return the columns that may hold the labels. More than one means that the list is ambiguous.
 
     Args:
-        taken: the columns of the files, the patients and the parts.
+        taken: the columns of the files, the patients and the splits.
         has_labels: whether the name of the file says that one of its columns holds labels.
     """
     columns = table.named((*LABELS, *DIAGNOSES))
@@ -229,7 +230,7 @@ def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bo
 
 
 def part_column(table: LabelTable, labels: int | None) -> int | None:
-    """The column of the split: by its title, or else by its values. `labels` is the column that the user has named."""
+    """Find the split column by its header, or else by its values. `labels` is the user's label column."""
 
     def roles(column: int) -> set[str | None]:
         values = table.values(column)

@@ -43,8 +43,8 @@ def folder(data: Data) -> DataSet:
     """List and scan the images below `data.root`, using the cache where possible.
 
     Raises:
-        DataError: the folder is missing or empty, its parts are ambiguous, a class has no images, a test class is not a
-            training class, or images are unreadable.
+        DataError: the folder is missing or empty, its splits are ambiguous, a class has no images, a test class is not
+            a training class, or images are unreadable.
     """
     root = root_of(data, layout.EXPECTED)
     if (archive := npz.find(root)) is not None:
@@ -197,7 +197,7 @@ def _read(
             valid = _valid_source(of_valid, facts, common, min(sizes[0]))
             valid_warnings = of_valid.warnings
     except DataError as error:
-        # The weights do not depend on this part, so a problem with it is only a warning.
+        # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
     windows = Counter(facts.window for facts in files.values() if facts.window)
@@ -278,7 +278,7 @@ def _history(parts: AssignedSamples, common: _FolderProperties, rules: Rules, in
 
 @dataclass(frozen=True)
 class _FolderProperties:
-    """What both parts of a folder have in common."""
+    """What all splits of a folder have in common."""
 
     root: Path
     classes: Sequence[str]
@@ -289,7 +289,7 @@ class _FolderProperties:
 
 
 class FolderSource(Source):
-    """One part of a folder. An image is decoded on first use, and cached as uint8 if all images fit in memory."""
+    """One split of a folder. An image is decoded on first use, and cached as uint8 if all images fit in memory."""
 
     def __init__(
         self, records: Sequence[ImageRecord], content: bytes, common: _FolderProperties, image_size: int
@@ -350,7 +350,7 @@ class FolderSource(Source):
         scales = self._common.scales
         try:
             return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
-        except Exception as error:  # The decoders raise many types.
+        except Exception as error:  # The decoders raise many exception types.
             raise unreadable(path, error) from None
 
 

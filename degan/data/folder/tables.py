@@ -32,8 +32,8 @@ class LabelTable:
 
     Attributes:
         where: the prefix of messages about it.
-        titles: the column titles.
-        rows: as long as `titles`; "" is an empty cell.
+        titles: the column headers.
+        rows: the cells of each row, as long as `titles`; "" is an empty cell.
         undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
     """
 
@@ -43,7 +43,7 @@ class LabelTable:
     undecoded: UsageError | None = None
 
     def named(self, names: Sequence[str]) -> list[int]:
-        """Return the non-empty columns that have one of these normalised titles, in the order of `names`."""
+        """Return the non-empty columns that have one of these normalised headers, in the order of `names`."""
         titles = list(map(plain, self.titles))
         found = [column for name in dict.fromkeys(names) for column, title in enumerate(titles) if title == name]
         return [column for column in found if self.values(column)]
@@ -53,21 +53,21 @@ class LabelTable:
         return {row[column] for row in self.rows} - {""}
 
     def listed(self, columns: Sequence[int] | None = None) -> str:
-        """The titles of some columns, or of all, for a message."""
+        """Format the headers of the given columns, or of all columns, for a message."""
         chosen = range(len(self.titles)) if columns is None else columns
         return ", ".join(shown(self.titles[column]) for column in chosen[:20] if self.titles[column])
 
 
 def plain(title: str) -> str:
-    """Normalise a title: lower case, without spaces and punctuation."""
+    """Normalise a header: lower case, without spaces and punctuation."""
     return re.sub(r"[\W_]", "", title.casefold())
 
 
 def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> LabelTable | None:
-    """The table in a .csv, .tsv, .jsonl or .xlsx file; None where it has no rows.
+    """Read the table in a .csv, .tsv, .jsonl or .xlsx file; None if it has no rows.
 
     Args:
-        wanted: titles that identify the header row.
+        wanted: column headers that identify the header row.
         labels: the declared labels; such a cell does not count as empty, even if it reads `NA`.
 
     Raises:
@@ -110,7 +110,7 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
 
 def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
     """Parse a CSV file. The separator is the one that occurs in most lines, since one cell may have many commas."""
-    # `#` is also the title of a column that numbers the rows, and NumPy writes the header as a comment.
+    # `#` is also the header of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
     if text.startswith("#") and plain(first[0]) in known and any(map(names_a_file, second)):
@@ -162,7 +162,7 @@ def _in_code_page(path: Path, error: UsageError) -> str:
 
 
 def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
-    """The rows of the one visible sheet that holds a list. Raises DataError."""
+    """Return the rows of the only visible sheet that holds a list. Raises DataError."""
     openpyxl = library("openpyxl", "a label list in .xlsx")
     try:
         # It warns of styles and extensions that it drops.
@@ -170,7 +170,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
             warnings.simplefilter("ignore")
             with open(path, "rb") as stream:
                 book = openpyxl.load_workbook(stream, data_only=True)
-    except Exception as error:  # openpyxl raises many types
+    except Exception as error:  # openpyxl raises many exception types
         raise DataError(f"{where} is not a readable workbook ({reason_of(error)}); save it again as .xlsx") from None
 
     sheets = {sheet.title: _of_sheet(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}

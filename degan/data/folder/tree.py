@@ -55,12 +55,12 @@ class ImageFile(NamedTuple):
 
     @property
     def place(self) -> tuple[int, int]:
-        """Equal for two names of one file."""
+        """The device and inode, which are equal for two links to one file."""
         return self.device, self.inode
 
     @property
     def marks(self) -> tuple[int, ...]:
-        """Changes whenever the file does: a copy that preserves the mtime has a different inode or ctime."""
+        """A fingerprint that changes with the file: a copy that preserves the mtime has a different inode or ctime."""
         return self.size, self.mtime_ns, self.ctime_ns, self.inode
 
 
@@ -117,7 +117,7 @@ class Folder:
         self.folders = [folder for folder in self.folders if folder.path not in emptied]
 
     def walk(self) -> Iterator[Folder]:
-        """This folder and all below."""
+        """Yield this folder and all its descendants."""
         yield self
         for folder in self.folders:
             yield from folder.walk()
@@ -234,7 +234,7 @@ def _file(path: str, status: os.stat_result, reader: str) -> ImageFile:
 
 
 def _reader(entry: os.DirEntry[str] | Path) -> str | None:
-    """The reader of a file; None if it is not an image."""
+    """Return the reader for a file; None if it is not an image."""
     if entry.name.lower().endswith(nifti.SUFFIXES):
         return NIFTI
     if _suffix(entry.name) in dicom.SUFFIXES:
@@ -264,7 +264,7 @@ def _is_image(entry: os.DirEntry[str] | Path) -> bool:
         return False  # Pillow's own OSErrors have no errno.
     except Image.DecompressionBombError:
         return True  # It is an image; the scan will refuse it with the reason.
-    except Exception:  # Pillow's decoders raise many types
+    except Exception:  # Pillow's decoders raise many exception types
         return False
 
 
