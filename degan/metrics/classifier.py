@@ -1,11 +1,11 @@
-"""The feature network of the metrics: a small classifier, trained once on the dataset's own training part.
+"""The feature network of the metrics: a small classifier, trained once on the dataset's training set.
 
-Its penultimate layer gives the features of the Frechet distance, and its predictions the label shares. Inception was
-trained on photographs, and its features mean little for 28 x 28 digits or points in a plane. The features of a network
-that has learned this dataset do. Such a network needs no download, and is small enough for one CPU thread. Its
+Its penultimate layer gives the features of the Frechet distance, and its predictions the class frequencies. Inception
+was trained on photographs, and its features mean little for 28 x 28 digits or points in a plane. The features of a
+network that has learned this dataset do. Such a network needs no download, and is small enough for one CPU thread. Its
 distances are comparable only with distances from the same classifier: runs on the same data, at the same image size.
 
-Training is deterministic on one kind of machine: own seed, one thread, the CPU. The result is kept in
+Training is deterministic on one kind of machine: it uses a fixed seed and one CPU thread. The result is cached in
 `$DEGAN_CACHE` (else `~/.cache/degan`) under a hash of all its inputs, and checked when a process reads it. One
 process trains while the others wait.
 """
@@ -36,13 +36,13 @@ from degan.utils.cache import cache_folder, locked, save_tensors
 
 log = logging.getLogger(__name__)
 
-VERSION = 1  # of the architecture and the training below; raise the number when either changes
+VERSION = 1  # The version of the architecture and training below; increment it when either changes.
 FEATURES = 64
 
 _SEED = 977
 _LARGEST_SIDE = 32
 _BATCH_SIZE = 128
-_SAMPLES_SEEN = 160_000  # in all epochs together, within the bounds of the next line
+_SAMPLES_SEEN = 160_000  # across all epochs, subject to the bounds in `_EPOCHS`
 _EPOCHS = (2, 25)
 _LARGEST_EPOCH = 100_000
 _KEPT = 20_000  # images of 3 x 32 x 32 in memory, 250 MB
@@ -95,7 +95,7 @@ class Classifier(nn.Module):
 
     @torch.no_grad()
     def accuracy(self, source: Source) -> float:
-        """The share of `source` that is classified correctly."""
+        """Return the fraction of `source` that is classified correctly."""
         device = self.head.weight.device
         right = 0
         for start in range(0, len(source), size := batch_size_for(_INFERENCE_BATCH, source.sample_shape)):
@@ -106,25 +106,25 @@ class Classifier(nn.Module):
 
 
 def _reduced(sample_shape: Sequence[int]) -> list[int]:
-    """The shape of an image as the network sees it."""
+    """Return the shape of an image after `reduce`."""
     return [sample_shape[0], *(min(side, _LARGEST_SIDE) for side in sample_shape[1:])]
 
 
 def reduce(samples: torch.Tensor) -> torch.Tensor:
-    """Samples as the network sees them: large images are downsampled by area averaging."""
+    """Downsample images to at most 32 pixels a side by area averaging; other samples are unchanged."""
     sides = _reduced(samples.shape[1:])[1:]
     return samples if list(samples.shape[2:]) == sides else F.interpolate(samples, size=sides, mode="area")
 
 
 def obtain(train: Source) -> Classifier:
-    """The classifier of this data: from the cache, or trained now and put into the cache.
+    """Load this dataset's classifier from the cache, or train and cache it.
 
-    Several processes may ask at once: one trains, the others wait and read. For a damaged cache
+    Several processes may call this at once: one trains, the others wait and read. For a damaged cache
     file the classifier is trained again. The caller's random state, grad mode and thread count are neither used nor
     changed.
 
     Args:
-        train: the dataset's whole training part.
+        train: the dataset's whole training set.
 
     Returns:
         The classifier, on the CPU, in evaluation mode, its parameters frozen.
@@ -176,19 +176,19 @@ def train_classifier(train: Source) -> Classifier:
 
 
 def _length(train: Source) -> tuple[int, int]:
-    """The epochs of the training, and the samples in each."""
+    """Return the number of epochs, and the number of samples per epoch."""
     per_epoch = min(len(train), _LARGEST_EPOCH)
     return min(max(round(_SAMPLES_SEEN / per_epoch), _EPOCHS[0]), _EPOCHS[1]), per_epoch
 
 
 def samples_to_train(train: Source) -> int:
-    """On how many samples `obtain` would train; 0 where the cache has the classifier."""
+    """Return the number of samples that `obtain` would train on; 0 if the classifier is cached."""
     epochs, per_epoch = _length(train)
     return 0 if _path(train).exists() else epochs * per_epoch
 
 
 def _reader_of(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
-    """`train.take`, for samples as the network sees them. A small set of large images is read once and cached."""
+    """Return `train.take` followed by `reduce`. A small set of large images is read once and cached."""
 
     def take(indices: np.ndarray) -> torch.Tensor:
         size = batch_size_for(_BATCH_SIZE, train.sample_shape)
@@ -201,19 +201,19 @@ def _reader_of(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
 
 
 def _batches(order: np.ndarray) -> list[np.ndarray]:
-    """Equal batches; a last incomplete batch is dropped, unless it is the only one."""
+    """Split into equal batches; a last incomplete batch is dropped, unless it is the only one."""
     whole = len(order) // _BATCH_SIZE
     return np.split(order[: whole * _BATCH_SIZE], whole) if whole else [order]
 
 
 def _schedule(progress: float) -> float:
-    """Learning rate as a share of the largest: up over the first fifth, then down to zero."""
+    """Return the learning rate multiplier: linear warm-up over the first fifth, then linear decay to zero."""
     return progress / 0.2 if progress < 0.2 else (1 - progress) / 0.8
 
 
 @contextmanager
 def _own_torch_state() -> Iterator[None]:
-    """Set a fixed seed, grad mode and a single thread; the caller's are restored afterwards."""
+    """Set a fixed seed, grad mode and a single thread; restore the caller's settings afterwards."""
     threads = torch.get_num_threads()
     with torch.inference_mode(False), torch.enable_grad(), seeded(_SEED):
         torch.set_num_threads(1)  # a different summation order gives different weights
@@ -235,7 +235,7 @@ def _path(train: Source) -> Path:
 
 
 def _key(train: Source) -> str:
-    """A hash of everything that determines the weights."""
+    """Return a hash of everything that determines the weights."""
     return hashlib.sha256(f"{VERSION}:{FEATURES}:{train.digest()}".encode()).hexdigest()[:32]
 
 
@@ -253,7 +253,7 @@ def _write(path: Path, classifier: Classifier) -> None:
 
 
 def _read(path: Path, train: Source) -> Classifier | None:
-    """The classifier in the cache, or None where the file is missing or damaged."""
+    """Load the cached classifier; None if the file is missing or damaged."""
     if not path.is_file():
         return None
     try:
@@ -265,7 +265,7 @@ def _read(path: Path, train: Source) -> Classifier | None:
         with torch.device("meta"):  # no random numbers, no work: the values come from the file
             classifier = Classifier(train.sample_shape, len(train.classes))
         classifier.load_state_dict(tensors, assign=True)
-    except Exception as error:  # a new training replaces any damaged file
+    except Exception as error:  # retraining replaces any damaged file
         log.warning("%s is damaged (%s); training the classifier again", path, " ".join(str(error).split()))
         return None
     return _frozen(classifier)

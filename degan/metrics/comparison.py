@@ -1,4 +1,4 @@
-"""Two models on the same cases, by the metric that ranks: their values and the interval of the difference."""
+"""Compares two models on the same cases by the primary metric: their values, and the interval of the difference."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ ACCURACY = "accuracy"
 
 
 def ranking(rows: Rows) -> tuple[str, Statistic]:
-    """The metric that ranks models."""
+    """Return the name and statistic of the primary metric, which ranks models."""
     return next(iter(rows.statistics.items()))
 
 
 def unfit(rows: Rows, side: str, part: str = "test") -> str:
-    """Why the metric that ranks allows no comparison; "" where it does."""
+    """Return why the primary metric cannot be compared; "" if it can."""
     name, statistic = ranking(rows)
     word = metrics.kind_of(name).word
     if isinstance(statistic, BatchMean):
@@ -32,7 +32,7 @@ def unfit(rows: Rows, side: str, part: str = "test") -> str:
 
 
 def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) -> Comparison | str:
-    """The comparison of the model trained alone with another, or why there is none.
+    """Compare the model trained alone with another model; return the reason as a string if that is impossible.
 
     Args:
         tick: as in `degan.metrics.paired.of_wholes`.
@@ -49,7 +49,7 @@ def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) 
 
 
 def pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] = lambda: None) -> Comparison | str:
-    """As `compared`, over several sites: the mean of their values, weighted by their numbers of cases.
+    """Like `compared`, over several sites: the mean of their values, weighted by their numbers of cases.
 
     A site at which either value is undefined is left out.
     """
@@ -85,7 +85,7 @@ def _of_statistics(
     if isinstance(first, PerCase) and isinstance(second, PerCase):
         if name == ACCURACY:
             return of_accuracies(first.values[None], second.values[None], patients)
-        # A case that is left out on one side only would make the two means those of different cases.
+        # Drop a case that is NaN for either model, so that both means cover the same cases.
         is_kept = ~np.isnan(first.values + second.values)
         if not is_kept.any():
             return f"no test case has a value of {kind.word} with both models; check your function"
@@ -94,7 +94,7 @@ def _of_statistics(
     else:
         interval = paired.of_wholes(_whole(first), _whole(second), patients, tick)
 
-    # A difference of shares lies between -1 and 1.
+    # A difference of proportions lies between -1 and 1.
     are_shares = all(isinstance(one, PerCase) and np.isin(one.values, (0, 1)).all() for one in (first, second))
     bound = 1.0 if are_shares else LARGEST
     return Comparison(
@@ -112,7 +112,7 @@ def _of_statistics(
 
 
 def _joined(statistics: Sequence[Statistic], sizes: Sequence[int]) -> Statistic:
-    """One statistic of the cases of several sites, concatenated."""
+    """Combine the statistics of several sites into one statistic of their concatenated cases."""
     if len(per_case := [one.values for one in statistics if isinstance(one, PerCase)]) == len(statistics):
         return PerCase(np.concatenate(per_case))
     wholes = [_whole(one) for one in statistics]

@@ -1,6 +1,6 @@
-"""The user's metrics and loss as statistics of a part; `degan.metrics.whole_part` says how they are computed.
+"""Evaluates the user's metrics and loss on a whole split; `degan.metrics.whole_part` describes how.
 
-The first metric ranks the models; without any, and without a built-in one, the loss does.
+The primary metric, which ranks models, is the first custom metric; with no custom or built-in metric, it is the loss.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class _MetricSchema(NamedTuple):
 
 
 class CustomMetrics:
-    """Measures networks of one experiment with the user's functions.
+    """Evaluates the networks of one experiment with the user's functions.
 
     Args:
-        train: the training part, whose cases the loss is made for.
+        train: returns the training set, whose case size is what the loss is designed for.
     """
 
     def __init__(self, settings: Experiment, train: Callable[[], Source]) -> None:
@@ -60,12 +60,12 @@ class CustomMetrics:
     def statistics(
         self, network: nn.Module, cases: Cases, batch_size: int, for_interval: bool, may_pass_over: bool
     ) -> dict[str, Statistic]:
-        """Each metric by its name for `degan.storage.runs.metrics`; the one that ranks first.
+        """Return each statistic under its name in `degan.storage.runs.metrics`, with the primary metric first.
 
         Args:
-            network: in evaluation mode; it stays as it is.
-            for_interval: only the statistic that ranks is needed, and it will be resampled.
-            may_pass_over: a classifier continues without metrics that have never worked, and fail on these cases.
+            network: in evaluation mode; it is not modified.
+            for_interval: whether only the primary metric is needed, and it will be resampled.
+            may_pass_over: whether a classifier may skip custom metrics that fail here and have never worked.
 
         Raises:
             UsageError: a function fails, or returns an invalid result.
@@ -108,7 +108,7 @@ class CustomMetrics:
         return found | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
 
     def _pass_over(self, error: UsageError) -> None:
-        """Continue with a classifier's built-in metrics. Raises the error if the user has named the function."""
+        """Continue with a classifier's built-in metrics. Re-raises if the user passed the function explicitly."""
         if user_code.optional("metrics") is None:
             user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
         else:
@@ -116,7 +116,7 @@ class CustomMetrics:
         self._skips_metrics = True
 
     def _named(self, statistics: dict[str, Statistic], given: Any, network: nn.Module) -> dict[str, Statistic]:
-        # The steps of a LightningModule have no attributes of their own.
+        # A LightningModule's steps have no attributes of their own, so read `better` from the module.
         owner, word = (network, type(network).__name__) if user_code.optional("metrics") is None else (given, "metrics")
         better = {**self._known.better, **directions.stated(owner, self._keys)}
         found = {}
@@ -127,7 +127,7 @@ class CustomMetrics:
         return found
 
     def _lacks_loss(self, cases: Cases) -> bool:
-        """Whether the loss has failed on such cases, or they are far larger than those that it trains on."""
+        """Whether the loss has failed on such cases, or they are far larger than the training cases."""
         if self._skips_loss or cases.source.sample_shape:
             return self._skips_loss
         size_bytes = bytes_of(cases.source.items(cases.numbers[:1]))
@@ -148,7 +148,7 @@ class _Function:
     """The user's `metrics` or `loss` as a `degan.metrics.whole_part.Function`.
 
     Attributes:
-        keeps_outputs: whether a pass keeps the rows of outputs and targets, and else the items.
+        keeps_outputs: whether a pass caches the outputs and targets, instead of the items.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class _Function:
 
     @property
     def may_be_padded(self) -> bool:
-        """Whether the outputs of batches may differ in length only because a `collate_fn` pads each."""
+        """Whether the outputs of batches may differ in length only because a `collate_fn` pads each batch."""
         return self.keeps_outputs and user_code.optional("collate_fn") is not None
 
     def items(self, numbers: np.ndarray) -> list[Any]:
@@ -202,7 +202,7 @@ class _Function:
         return BatchPass.run(self._on_batch, self._network, self._collate, items, batch)
 
     def _on_outputs(self, outputs: Any, targets: Any) -> Any:
-        """On the CPU, where scikit-learn needs them; else on the device, where the function may have tensors."""
+        """Call the function on the CPU, for scikit-learn; on failure retry on the device, where it may have tensors."""
         assert self._of_outputs is not None, "the function takes outputs and targets"
         try:
             return self._fresh(functools.partial(self._of_outputs, outputs, targets), with_gradients=False)
@@ -214,7 +214,7 @@ class _Function:
             raise error
 
     def _on_batch(self, batch: Any) -> Any:
-        """Without gradients, unless the function needs them: it may differentiate the outputs by the inputs."""
+        """Call the function without gradients, unless it needs them, for example with respect to the inputs."""
         call = functools.partial(self._of_batch, self._network, batch)
         try:
             return self._fresh(call, self._needs_gradients)
@@ -227,7 +227,7 @@ class _Function:
             raise error
 
     def _fresh(self, call: Callable[[], Any], with_gradients: bool) -> Any:
-        """A call that does not depend on the calls before it."""
+        """Make a call independent of earlier calls, by resetting stateful metrics and restoring evaluation mode."""
         if self._network.training:
             self._network.eval()
         for metric in self._stateful:
@@ -264,7 +264,7 @@ class _Function:
 
 
 def _numbers(key: str, value: Any, count: int, given: Callable[..., Any]) -> np.ndarray:
-    """float64 () for a value of all cases, or (count,) for one of each. Raises UsageError."""
+    """Convert a metric value to float64: shape () for all cases together, or (count,) per case. Raises UsageError."""
     if isinstance(value, list | tuple) and value:
         return np.concatenate([_numbers(key, one, 1, given).reshape(1) for one in value]).reshape(
             _shape(key, (len(value),), count, given)
@@ -288,7 +288,7 @@ def _shape(key: str, shape: tuple[int, ...], count: int, given: Callable[..., An
 
 
 def _stateful_in(network: nn.Module, given: Any) -> list[Any]:
-    """The objects of torchmetrics that a function may update: the network's, and those that it refers to."""
+    """Return the torchmetrics objects that a function may update: in the network, or referenced by the function."""
     candidates = [*network.modules(), given, *getattr(getattr(given, "__self__", given), "__dict__", {}).values()]
     if inspect.isfunction(given):
         with contextlib.suppress(ValueError):  # A variable of its closure has no value yet.

@@ -15,15 +15,15 @@ from degan.models import pretrained
 PATCH, WIDTH, HEADS, LAYERS = 14, 384, 6, 12
 # Images up to `SMALL` pixels are resized to half of `SIDE`, in a quarter of the time.
 SIDE, SMALL = 224, 64
-# The side of the learned positions, in patches.
+# The side of the learned position embeddings, in patches.
 POSITIONS = 37
 
 
 class Dinov2:
-    """The network on a device. Raises WeightsError: its weights are not available.
+    """The network on a device. Raises WeightsError if its weights are not available.
 
     Attributes:
-        sha256: of the weights.
+        sha256: the hash of the weights.
     """
 
     def __init__(self, device: torch.device):
@@ -42,7 +42,7 @@ class Dinov2:
         return self._norm("layernorm", tokens[:, 0]).cpu()
 
     def _embedded(self, images: torch.Tensor) -> torch.Tensor:
-        """The class token and the patches, with their positions: (batch, tokens, WIDTH)."""
+        """Embed the class token and the patches, and add the position embeddings: (batch, tokens, WIDTH)."""
         weight, bias = self._layer("embeddings.patch_embeddings.projection")
         patches = F.conv2d(images, weight, bias, PATCH)
         positions = self._tensors["embeddings.position_embeddings"]

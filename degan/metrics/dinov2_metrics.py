@@ -2,14 +2,14 @@
 
 | metric | what |
 | --- | --- |
-| fd{n}_dinov2 | the Frechet distance of n samples from the training images |
-| fd{n}_dinov2_floor | that of n real images, at most half of all, from the other real ones |
-| copies{n}_dinov2 | the share of the samples that are far nearer to a training image than held-out images are |
-| copies{n}_dinov2_floor | the same share of the held-out images: data may have duplicates |
-| variety{n}_dinov2 | the median distance of a sample from its nearest neighbour, over that of n real images |
-| searched_dinov2 | the share of the training images that these metrics use |
+| fd{n}_dinov2 | the Frechet distance between n samples and the training images |
+| fd{n}_dinov2_floor | baseline: the distance between n real images (at most half) and the other real images |
+| copies{n}_dinov2 | the fraction of the samples that are far nearer to a training image than held-out images are |
+| copies{n}_dinov2_floor | baseline: the same fraction for held-out images, since data may have duplicates |
+| variety{n}_dinov2 | the median distance of a sample to its nearest neighbour, relative to that for n real images |
+| searched_dinov2 | the fraction of the training images that these metrics use |
 
-The distance rewards a generator that copies, so it is always reported with the share of copies.
+The distance rewards a generator that copies, so it is always reported with the copy rate.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-# The most training and held-out images that are used: a CPU takes a minute for each thousand.
+# The maximum numbers of training and held-out images that are used: a CPU takes a minute per thousand.
 TRAINING, HELD_OUT = 3000, 300
 # Large images take four times as long, and other workers wait meanwhile.
 LARGE_TRAINING = 1000
-# A copy is nearer to a training image than this share of the median held-out image's distance.
+# A copy is nearer to a training image than this fraction of the median held-out image's distance.
 COPY = 0.6
 PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
 
 class Dinov2Metrics:
-    """The real images of one dataset; their features are computed once, and kept in the cache folder.
+    """Compares samples with the real images of one dataset, whose features are computed once and cached on disk.
 
     Attributes:
-        pairs: after `measure`: the samples that are nearest to a training image, then these images.
-        to_valid: after `measure`: the distance from the validation part; None without one.
+        pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
+        to_valid: set by `measure`: the Frechet distance to the validation set, if any.
     """
 
     def __init__(self, network: Dinov2, train: Source, test: Source, valid: Source | None = None):
@@ -77,9 +77,9 @@ class Dinov2Metrics:
         return features
 
     def measure(self, batches: Iterable[torch.Tensor]) -> dict[str, float]:
-        """The metrics by name, of samples (batch, *sample_shape); NaN where the samples are not finite."""
+        """Return the metrics by name for batches (batch, *sample_shape); NaN if the samples are not finite."""
         pieces = []
-        # Of the nearest samples: the distance, the index of the training image, the sample.
+        # For each of the closest samples: its distance, the index of the training image, and the sample.
         nearest: list[tuple[float, int, torch.Tensor]] = []
         for samples in (part for batch in batches for part in batch.split(BATCH_SIZE)):
             pieces.append(self._network.features(samples))

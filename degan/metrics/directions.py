@@ -25,7 +25,7 @@ _AROUND = re.compile(r"^(val|valid|test)[\W_]|[\W_]score$")
 
 
 def stated(given: Any, keys: list[str]) -> Mapping[str, Better]:
-    """The directions in the function's attribute `better`. Raises UsageError: it is malformed."""
+    """Return the directions in the function's attribute `better`. Raises UsageError if it is malformed."""
     better = getattr(given, "better", {})
     if not isinstance(better, Mapping) or any(word not in ("lower", "higher") for word in better.values()):
         raise UsageError(f'your metrics.better is {better!r}; write {{"{keys[0]}": "lower"}} or "higher"')
@@ -35,13 +35,13 @@ def stated(given: Any, keys: list[str]) -> Mapping[str, Better]:
 
 
 def known(key: str) -> Better | None:
-    """The direction of an exact name, such as `dice`; None for any other."""
+    """Return the direction of a well-known metric name, such as `dice`; None for any other name."""
     name = re.sub(r"[\W_]", "", _AROUND.sub("", key.casefold()))
     return "lower" if _LOWER.fullmatch(name) else "higher" if _HIGHER.fullmatch(name) else None
 
 
 def of_name(key: str, owner: str) -> Better:
-    """The direction of a known name; else an assumption, with a warning.
+    """Return the direction of a well-known name; otherwise guess it, and warn.
 
     Args:
         owner: the object whose attribute `better` would state it.
@@ -58,7 +58,7 @@ def of_name(key: str, owner: str) -> Better:
 
 
 def _assumed(key: str) -> Better:
-    """Lower if a word of the name says so, as stored runs have it. What follows `at` is an operating point."""
+    """Guess the direction from the name's words, as existing runs did. Text after `at` is an operating point."""
     key = re.split(r"@|[\W_]at[\W_]", key, flags=re.IGNORECASE)[0]
     # `valMSE`, `val_mse` and `val/mse` have the same words.
     words = re.findall(r"[a-z0-9]+", f"{key} {re.sub(r'(?<=[a-z])(?=[A-Z])', ' ', key)}".casefold())

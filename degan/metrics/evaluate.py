@@ -1,8 +1,9 @@
-"""The evaluator of generators: samples in, named numbers out.
+"""Evaluates generators: computes named metrics from their samples.
 
-The metrics are the rows of `degan.storage.runs.metrics`, and their functions are in `degan.metrics.measures`. Every
-metric is against the whole test set, and only the reference of the utility depends on a worker's shard. The number of
-generated samples is in a metric's name, because a Frechet distance falls with that number.
+The metrics are listed in `degan.storage.runs.metrics`, and implemented in `degan.metrics.measures`. Every metric uses
+the whole test set; only the utility's real-data baseline depends on a worker's shard. A metric's "floor" is its
+baseline, computed on real training samples. The number of generated samples is part of a metric's name, because the
+Frechet distance decreases with that number.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ from degan.training import device_memory
 
 log = logging.getLogger(__name__)
 
-# A distance from fewer test samples for each feature is unreliable: their covariance is nearly singular, and even real
-# samples are far from them. Real digits measure 1 against 360 test digits, 2 against 128, 4 against 64, 19 against 16;
-# digits of half the classes measure 22 against 360.
+# With fewer test samples per feature the distance is unreliable: their covariance is nearly singular, and even real
+# samples are far from them. Real digits score 1 against 360 test digits, 2 against 128, 4 against 64 and 19 against 16;
+# digits from half the classes score 22 against 360.
 PER_FEATURE = 2
-# Generated samples that are measured unless the settings give a number.
+# The default numbers of generated samples to evaluate.
 SAMPLES, DINOV2_SAMPLES = 5000, 500
 
 _BATCH_SIZE = 250
@@ -52,7 +53,7 @@ Sampler = Callable[[int], torch.Tensor]
 class RealFeatures(NamedTuple):
     """One network's features of the whole test set, and of as many training samples as there are generated ones.
 
-    `valid` has those of the validation part, if there is one.
+    `valid` holds the features of the validation set, if there is one.
     """
 
     reference: Features
@@ -61,21 +62,22 @@ class RealFeatures(NamedTuple):
 
 
 class Evaluator:
-    """Measures models of one experiment; values that do not depend on the model are computed once, when needed.
+    """Evaluates generators of one experiment; values that do not depend on the model are computed once, lazily.
 
     Args:
-        settings: the experiment's; `data`, `model.image_size`, `run.evaluate_samples` and `run.metrics` are read.
+        settings: the experiment's settings; `data`, `model.image_size`, `run.evaluate_samples` and `run.metrics` are
+            read.
         inception: a weights file for the `fid{n}_inception` metrics (see `degan.metrics.inception`).
         device: where the feature networks run.
-        train: the dataset's training part, if the caller has loaded it; otherwise loaded when needed.
-        valid: the validation part, against which the metrics that rank are measured too.
+        train: the dataset's training set, if the caller has loaded it; otherwise loaded when needed.
+        valid: the validation set, on which the primary metrics are also computed.
 
     Attributes:
-        count: of the generated samples that it measures.
-        utility: of conditional generators.
+        count: the number of generated samples per evaluation.
+        utility: the utility evaluator, for conditional generators.
 
     Raises:
-        WeightsError: the weights file is missing or of another network.
+        WeightsError: the weights file is missing or has a different architecture.
     """
 
     def __init__(
@@ -119,25 +121,25 @@ class Evaluator:
 
     @cached_property
     def sample_shape(self) -> tuple[int, ...]:
-        """Of one sample of the dataset, (C, H, W) or (2,)."""
+        """The shape of one sample of the dataset, (C, H, W) or (2,)."""
         return self._test.sample_shape
 
     @cached_property
     def classes(self) -> int:
-        """How many classes the dataset has."""
+        """The number of classes in the dataset."""
         return len(self._test.classes)
 
     @device_memory.in_evaluation
     def evaluate(self, sample: Sampler) -> list[Metric]:
-        """Every metric, for `run.evaluate_samples` samples, in the table's order for each network.
+        """Compute all metrics on `run.evaluate_samples` samples, in the order of the metrics table for each network.
 
         Args:
-            sample: called with a count k as often as needed, under `no_grad`; gives k new samples, float32
+            sample: called with a count k as often as needed, under `no_grad`; returns k new samples, float32
                 `(k, *sample_shape)` in [-1, 1], on any device. k is at most 250, or the number of classes of a
                 conditional generator.
 
         Raises:
-            ValueError: samples of another shape.
+            ValueError: the samples have the wrong shape.
             DataError: the dataset cannot be read, or has fewer than 2 test samples (at the first call).
             CacheError: the classifier's cache cannot be used (at the first call).
         """
@@ -159,7 +161,7 @@ class Evaluator:
         return metrics
 
     def evaluate_utility(self, generator: Conditional, shard: Shard | None, seed: int = 0) -> list[Metric]:
-        """The metrics of `UtilityEvaluator.measure`, if `run.metrics` asks for them; the first has the seconds."""
+        """Run `UtilityEvaluator.measure` if `run.metrics` asks for it. The first metric carries the total time."""
         if "utility" not in self._settings.run.metrics:
             return []
         began = time.perf_counter()
@@ -169,7 +171,7 @@ class Evaluator:
     def _measure(
         self, name: str, kind: MetricKind, network: Network, samples: Features | None, seen_s: float
     ) -> Metric:
-        """One metric; `seen_s` is the time that the features took. NaN without features."""
+        """Compute one metric; NaN if `samples` is None. `seen_s` is the time spent on extracting the features."""
         began = time.perf_counter()
         reals = self._real_features[network]
         function: Callable[[FeatureSets], float] = getattr(measures, kind.family)
@@ -189,7 +191,7 @@ class Evaluator:
 
     @property
     def nearest(self) -> torch.Tensor | None:
-        """As `Dinov2Metrics.pairs`, of the newest evaluation; None without fd_dinov2."""
+        """`Dinov2Metrics.pairs` of the latest evaluation; None without fd_dinov2."""
         return self._dinov2_metrics.pairs if self._dinov2_metrics else None
 
     @torch.no_grad()
@@ -202,17 +204,17 @@ class Evaluator:
         return [replace(distance, valid=self._dinov2_metrics.to_valid), *others]
 
     def _batch_sizes(self, total: int) -> list[int]:
-        """The batch sizes in which `total` samples are requested."""
+        """Return the batch sizes in which `total` samples are requested."""
         size = batch_size_for(_BATCH_SIZE, self.sample_shape)
         if self._settings.conditional:
             # Classes are round-robin, and restart in each batch.
             size = self.classes * max(1, size // self.classes)
         return [min(size, total - start) for start in range(0, total, size)]
 
-    # --- one distance, of parts that can be mixed -----------------------------------------------
+    # --- Gaussians, for choosing mixture weights ------------------------------------------------
 
     def fit(self, sample: Sampler, count: int) -> frechet.Gaussian | None:
-        """The Gaussian of generated samples' features, from the network of `score`; None where some are not finite.
+        """Fit a Gaussian to generated samples' features in the last feature network; None if a sample is not finite.
 
         Args:
             sample: as in `evaluate`; called for `count` samples in all.
@@ -222,7 +224,7 @@ class Evaluator:
 
     @property
     def reference(self) -> frechet.Gaussian:
-        """The Gaussian by which a mixture is chosen: of the validation part's features, or else of the test part's."""
+        """The Gaussian by which a mixture is chosen, fitted to the validation features, or else the test features."""
         reals = self._real_features[self._networks[-1]]
         return (reals.valid or reals.reference).gaussian
 
@@ -237,7 +239,7 @@ class Evaluator:
         train = self._train if self._train is not None else load(data, self._settings.image_size, "train")
         self._train = None
         train.check_unchanged(test.data_digest)
-        # Cache both before the test part is released.
+        # Cache both before the test set is released.
         _ = self.classes, self.sample_shape
         del self._test
         self._classifier = classifier.obtain(train).to(self._device)
@@ -265,7 +267,7 @@ class Evaluator:
     def _features_of_samples(
         self, sample: Sampler, total: int, networks: Sequence[Network]
     ) -> tuple[dict[Network, Features], dict[Network, float]]:
-        """Features by network, none where a sample is not finite; and seconds by network, sampling included."""
+        """Return features by network ({} if a sample is not finite), and seconds by network, including sampling."""
         pieces: dict[Network, list[Features]] = {network: [] for network in networks}
         seconds = dict.fromkeys(networks, 0.0)
         _ = self._real_features  # This also loads the classifier.

@@ -27,10 +27,10 @@ def evaluator_of(
     valid: Source | None = None,
     generators: Sequence[Any] = (),
 ) -> Evaluator | TaskEvaluator:
-    """The evaluator of the experiment's kind of learner; the arguments are those of the two classes.
+    """Create the evaluator for the experiment's kind of model. See `Evaluator` and `TaskEvaluator` for the arguments.
 
     Raises:
-        WeightsError: the weights file is missing or of another network, or a file is given for a classifier.
+        WeightsError: the weights file is missing or has a different architecture, or a file is given for a classifier.
     """
     if settings.classifier is None:
         return Evaluator(settings, inception, device=device, train=train, valid=valid)
@@ -40,13 +40,13 @@ def evaluator_of(
 
 
 def conditional(learner: Learner) -> Conditional | None:
-    """The learner's generator, if it is conditional."""
+    """Return the learner's generator if it is conditional; else None."""
     found = learner.by_class()
     return None if found is None else Conditional.of(*found)
 
 
 def utility_of(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
-    """As `Evaluator.evaluate_utility`, for any learner."""
+    """Like `Evaluator.evaluate_utility`, for any learner."""
     if isinstance(evaluator, Evaluator) and (generator := conditional(learner)) is not None:
         return evaluator.evaluate_utility(generator, shard)
     return []

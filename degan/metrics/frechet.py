@@ -41,7 +41,7 @@ class Gaussian:
 
 
 def fit(features: np.ndarray) -> Gaussian:
-    """Mean and unbiased covariance (divided by n - 1) of features `(n, d)`, any float type, n >= 2.
+    """Compute the mean and unbiased covariance of features `(n, d)`, any float type, n >= 2.
 
     Raises:
         ValueError: the features are not two-dimensional, or have fewer than 2 rows.
@@ -55,9 +55,9 @@ def fit(features: np.ndarray) -> Gaussian:
 
 
 def distance(a: Gaussian, b: Gaussian) -> float:
-    """The squared Frechet distance, >= 0, in the features' squared unit; known as FID.
+    """Return the squared Frechet distance, >= 0, in the features' squared unit; known as FID.
 
-    NaN where a mean or covariance is not finite.
+    The result is NaN if a mean or covariance is not finite.
 
     Raises:
         ValueError: the two have different numbers of features.
@@ -72,11 +72,12 @@ def distance(a: Gaussian, b: Gaussian) -> float:
 
 
 def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.ndarray], float]:
-    """A function that gives the distance of a mixture of Gaussians from the reference, for any weights of the parts.
+    """Return a function from mixture weights to the distance between the mixture of `parts` and the reference.
 
-    The mean and the second moment of a mixture are the weighted sums of its parts', so no sample is needed. All that
-    does not depend on the weights is done once. Then the last trace is the sum of the roots of the eigenvalues of
-    F^T A F, where F is the reference's factor: less exact than `distance` by up to a part in 10^6, and faster.
+    The mean and the second moment of a mixture are the weighted sums of its components', so no sample is needed. All
+    that does not depend on the weights is computed once. Then the last trace is the sum of the roots of the eigenvalues
+    of F^T A F, where F is the reference's factor: less exact than `distance` by a relative error of up to 1e-6, and
+    faster.
 
     The weights are float64 (parts,) with a sum of 1.
     """

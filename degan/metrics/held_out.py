@@ -15,7 +15,7 @@ ONE_SHARD = (
 
 
 def has_one_shard(settings: Experiment) -> bool:
-    """Whether several workers that are all on this machine would train on the same samples, as if they were sites."""
+    """Whether several workers on this machine would train on the same samples, as if they were sites."""
     return settings.workers > 1 and not settings.deals_samples and not settings.data.site_roots
 
 
@@ -25,7 +25,7 @@ def is_tested(settings: Experiment, found: DatasetSummary) -> bool:
 
 
 def check(settings: Experiment, found: DatasetSummary) -> list[str]:
-    """Warnings about classes that are too small to be measured, one line each.
+    """Return warnings about classes that are too small to be measured, one line each.
 
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
@@ -33,7 +33,7 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     if settings.run.patience and not found.valid and (settings.deals_samples or settings.workers == 1):
         raise DataError("run.patience: needs validation data, and there is none; set data.validation: 0.1")
     if not is_tested(settings, found) and not settings.deals_samples:
-        # Such a site trains without metrics; the record of data without any test sample says so itself.
+        # Such a site trains without metrics. If it has no test samples at all, the dataset summary already warns.
         return ["data: warning: a GAN's metrics need two test samples, so this site has none"] * sum(found.test)
     lines = _check_utility(settings, found)
     if settings.classifier is None and settings.run.evaluate_every and min(sum(found.train), sum(found.test)) < 2:
@@ -45,7 +45,7 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
 
 
 def _check_utility(settings: Experiment, found: DatasetSummary) -> list[str]:
-    """As `check`, for the utility and the verdict."""
+    """Like `check`, for the utility and the verdict."""
     has_utility = "utility" in settings.run.metrics
     if has_utility and not settings.conditional:
         raise DataError("run.metrics: utility needs a generator of labelled samples; train with conditional: true")

@@ -1,9 +1,9 @@
 """Inception-v3 features (pool3, 2048 values), by torch-fidelity, from a weights file that the user supplies.
 
-The network is the port of TensorFlow's of 2015, by which published Frechet distances are measured. An image is resized
-as there, and its pixels are rounded to bytes. The file is pt_inception-2015-12-05-6726825d.pth of pytorch-fid, or
-weights-inception-2015-12-05-6726825d.pth of torch-fidelity, which have the same weights. It is read without unpickling
-objects.
+The network is the port of TensorFlow's 2015 model, with which published Frechet distances are measured. Images are
+resized as in TensorFlow, and their pixels are rounded to bytes. The file is pt_inception-2015-12-05-6726825d.pth of
+pytorch-fid, or weights-inception-2015-12-05-6726825d.pth of torch-fidelity, which have the same weights. It is read
+without unpickling objects.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ class InceptionFeatures:
         device: where the network runs.
 
     Attributes:
-        sha256: of the file.
+        sha256: the hash of the weights file.
 
     Raises:
-        WeightsError: the file is missing, not readable, or of another network.
+        WeightsError: the file is missing, is unreadable, or has a different architecture.
         UsageError: torch-fidelity is not installed.
     """
 
@@ -75,7 +75,7 @@ class InceptionFeatures:
 
 
 def _read(path: Path) -> dict[str, torch.Tensor]:
-    """The file's tensors by name. Raises WeightsError."""
+    """Return the file's tensors by name. Raises WeightsError."""
     if not path.is_file():
         raise WeightsError(f"no Inception weights file {path}; {_WANTED}")
     try:
@@ -87,9 +87,9 @@ def _read(path: Path) -> dict[str, torch.Tensor]:
                 state = torch.load(path, map_location="cpu", weights_only=True)
     except OSError as error:
         raise WeightsError(f"cannot read {path}: {error.strerror or error}") from None
-    except Exception as error:  # torch and safetensors raise many kinds
+    except Exception as error:  # torch and safetensors raise many exception types
         raise WeightsError(f"{path}: not a state dict ({type(error).__name__}); {_WANTED}") from None
     if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
         raise WeightsError(f"{path}: not a state dict; {_WANTED}")
-    # An OrderedDict of a module has a version, with which torch would require counters that older files lack.
+    # A state dict carries version metadata, with which torch would require BatchNorm counters that older files lack.
     return dict(state)

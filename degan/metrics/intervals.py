@@ -1,12 +1,12 @@
-"""The 95% interval of one model's metric, in which each patient counts once. `paired` has that of a difference.
+"""The 95% confidence interval of one model's metric, clustered by patient. For differences, see `paired`.
 
 | metric | interval |
 | --- | --- |
-| a share of cases | Wilson's, for the number of independent cases that has the variance between the patients |
+| a proportion of cases | Wilson's, with the effective sample size that matches the variance between patients |
 | any other mean | the t interval of the patients' sums |
 | any other function | the percentile interval over resampled patients, widened to the t interval of their deviation |
 
-Source of the first: Korn and Graubard, "Confidence Intervals for Proportions with Small Expected Number of Positive
+Source for proportions: Korn and Graubard, "Confidence Intervals for Proportions with Small Expected Number of Positive
 Counts Estimated from Survey Data" (1998), for the effective number of cases.
 """
 
@@ -29,7 +29,7 @@ Bounds = tuple[float, float]
 
 
 def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """None where the cases give no interval: too few patients, a mean of batches, or one value in all resamples."""
+    """Return the interval; None for too few patients, a mean of batches, or the same value in all resamples."""
     if isinstance(statistic, PerCase):
         is_kept = ~np.isnan(statistic.values)
         return of_mean(statistic.values[is_kept], patients[is_kept])
@@ -37,7 +37,7 @@ def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
 
 
 def of_share(share: float, cases: float) -> Bounds:
-    """Wilson's interval of a share of independent cases."""
+    """Return Wilson's interval for a proportion of independent cases."""
     square = float(ndtri(_UPPER)) ** 2
     centre = (share * cases + square / 2) / (cases + square)
     margin = math.sqrt(square * (share * (1 - share) * cases + square / 4)) / (cases + square)
@@ -45,7 +45,7 @@ def of_share(share: float, cases: float) -> Bounds:
 
 
 def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
-    """The interval of the mean of float64 (n,); None as in `of`."""
+    """Return the interval of the mean of float64 (n,) values; None in the same cases as `of`."""
     _, patient = np.unique(patients, return_inverse=True)
     sums, sizes = np.bincount(patient, values), np.bincount(patient)
     if len(sizes) < LEAST_PATIENTS or not np.isfinite(values).all():
@@ -83,5 +83,5 @@ def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
 
 
 def _clipped(low: float, high: float, observed: np.ndarray) -> Bounds:
-    """The bounds within [0, 1] if all observed values are, as those of Dice or AUROC; a t interval may leave it."""
+    """Clip the bounds to [0, 1] if all observed values lie there, as for Dice or AUROC; a t interval may exceed it."""
     return (max(low, 0.0), min(high, 1.0)) if observed.min() >= 0 and observed.max() <= 1 else (low, high)

@@ -5,7 +5,7 @@
 | kid | do both sets have the same moments? | 0 |
 | precision | how many generated samples are among the real ones? | 1 |
 | recall | how many real samples are among the generated ones? | 1 |
-| density | how many real neighbourhoods is a generated sample in, over their expected number? | 1 |
+| density | how many real neighbourhoods is a generated sample in, relative to the expected number? | 1 |
 | cover | how many real samples have a generated one in their neighbourhood? | 1 |
 
 A sample's neighbourhood reaches to its k-th nearest neighbour of the same set. Precision and recall trust outliers,
@@ -14,7 +14,7 @@ whose neighbourhoods are large; density and cover do not.
 Sources: Binkowski et al., "Demystifying MMD GANs", ICLR 2018 (arXiv:1801.01401), equation 4; Kynkaanniemi et al.,
 "Improved Precision and Recall Metric for Assessing Generative Models", NeurIPS 2019 (arXiv:1904.06991), k = 3; Naeem
 et al., "Reliable Fidelity and Diversity Metrics for Generative Models", ICML 2020 (arXiv:2002.09797), k = 5.
-Departure: KID is over all samples at once, and not the mean over subsets.
+Departure: KID is over all samples at once, not averaged over subsets.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ROUNDING = 1e-13
 
 
 def kid(generated: np.ndarray, real: np.ndarray) -> float:
-    """The unbiased estimate of the squared maximum mean discrepancy, with the kernel (x y / d + 1)^3.
+    """Estimate without bias the squared maximum mean discrepancy, with the kernel (x y / d + 1)^3.
 
     Args:
         generated, real: features, float (n, d) and (m, d), each with 2 rows or more. The same holds for all functions
@@ -42,32 +42,32 @@ def kid(generated: np.ndarray, real: np.ndarray) -> float:
 
 
 def precision(generated: np.ndarray, real: np.ndarray, k: int = OF_PRECISION) -> float:
-    """The share of generated samples in the neighbourhood of a real one. With the sets exchanged it is the recall."""
+    """Return the fraction of generated samples in a real sample's neighbourhood. Swap the sets to get the recall."""
     reach = _reach(real, k)
     return float(np.concatenate([(far <= reach).any(axis=1) for far in _distances(generated, real)]).mean())
 
 
 def density(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
-    """The mean number of real neighbourhoods that a generated sample is in, divided by k."""
+    """Return the mean number of real neighbourhoods that a generated sample is in, divided by k."""
     reach = _reach(real, k)
     return float(np.concatenate([(far <= reach).sum(axis=1) for far in _distances(generated, real)]).mean() / k)
 
 
 def cover(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
-    """The share of real samples whose neighbourhood has a generated one."""
+    """Return the fraction of real samples whose neighbourhood contains a generated sample."""
     nearest = np.concatenate([far.min(axis=1) for far in _distances(real, generated)])
     return float((nearest <= _reach(real, k)).mean())
 
 
 def _reach(samples: np.ndarray, k: int) -> np.ndarray:
-    """The squared distance of each sample to its k-th nearest neighbour, (n,)."""
-    # The nearest one of all is the sample itself.
+    """Return the squared distance of each sample to its k-th nearest neighbour, (n,)."""
+    # The nearest neighbour, at index 0, is the sample itself.
     place = min(k, len(samples) - 1)
     return np.concatenate([np.partition(far, place, axis=1)[:, place] for far in _distances(samples, samples)])
 
 
 def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
-    """The squared distances to all samples of the other set, in blocks of rows."""
+    """Yield the squared distances to all samples of the other set, in blocks of rows."""
     wide = other.astype(np.float64)
     squares = (other.astype(np.float64) ** 2).sum(axis=1)
     for start in range(0, len(one), ROWS):
@@ -79,7 +79,7 @@ def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
 
 
 def _kernel_sum(one: np.ndarray, other: np.ndarray, is_same: bool) -> float:
-    """The sum of the kernel over all pairs; within one set, without the diagonal."""
+    """Sum the kernel over all pairs; within one set, without the diagonal."""
     wide = other.astype(np.float64)
     total = 0.0
     for start in range(0, len(one), ROWS):

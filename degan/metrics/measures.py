@@ -1,8 +1,8 @@
-"""One function for each metric, with the name of its row in `degan.storage.runs.metrics.KINDS`.
+"""One function for each metric, named after its entry in `degan.storage.runs.metrics.KINDS`.
 
-A generator's metric takes `FeatureSets`, and a classifier's metric takes `Answers`. A floor is the same function on
-real training samples instead of generated ones. All labels in `FeatureSets` are those that the metrics' classifier
-gives, so an error of that classifier is on both sides.
+A generator's metric takes `FeatureSets`, and a classifier's metric takes `Answers`. A "floor" is a baseline: the same
+function on real training samples instead of generated ones. All labels in `FeatureSets` are predicted by the metrics'
+classifier, so its errors affect real and generated samples alike.
 
 The metrics on DINOv2's features share one search for nearest images, and are in `degan.metrics.dinov2_metrics`.
 """
@@ -17,8 +17,8 @@ import numpy as np
 
 from degan.metrics import frechet, kid_precision_recall
 
-# A class counts as covered from this fraction of its share in the test set. High enough that blurred samples of other
-# classes, which the classifier takes for this class, do not count. Low enough for a class that is learnt late.
+# A class is covered if its frequency is at least this fraction of its frequency in the test set. High enough to ignore
+# blurred samples of other classes that are misclassified as this one; low enough for a class that is learnt late.
 COVERED = 0.1
 
 
@@ -45,14 +45,14 @@ class FeatureSets:
 
     @property
     def some_reference(self) -> np.ndarray:
-        """The values of as many test samples as there are generated ones, at most."""
+        """The features of the test samples, subsampled to at most the number of generated samples."""
         real = self.reference.values
         count = min(len(self.generated.values), len(real))
-        # Evenly spaced over the test part, which may be sorted.
+        # Evenly spaced over the test set, which may be sorted.
         return real[np.arange(count) * len(real) // count]
 
     def counts(self, features: Features) -> np.ndarray:
-        """How many samples of each class there are: int64 `(classes,)`."""
+        """Count the samples of each class: int64 `(classes,)`."""
         return np.bincount(features.labels, minlength=self.classes)
 
 
@@ -76,11 +76,11 @@ class Answers:
         return int(self.scores.shape[1])
 
     def at(self, places: np.ndarray) -> Answers:
-        """The predictions at these indices."""
+        """Return the predictions at these indices."""
         return Answers(self.labels[places], self.predicted[places], self.is_right[places], self.scores[places])
 
 
-# --- of a generator -----------------------------------------------------------------------------------
+# --- generator metrics --------------------------------------------------------------------------------
 
 
 def fid(sets: FeatureSets) -> float:
@@ -91,13 +91,13 @@ def fid(sets: FeatureSets) -> float:
 def coverage(sets: FeatureSets) -> float:
     """The number of covered classes. A class that the classifier finds nowhere in the test set is never covered."""
     there, made = sets.counts(sets.reference), sets.counts(sets.generated)
-    # Counts are cross-multiplied, because a quotient is rounded: a share of exactly a tenth would not count.
+    # Counts are cross-multiplied, because a quotient is rounded: a ratio of exactly a tenth would not count.
     least = COVERED * (there * made.sum())
     return float(np.sum((there > 0) & (made * there.sum() >= least)))
 
 
 def tv(sets: FeatureSets) -> float:
-    """The total variation between the shares of the classes, 0 to 1."""
+    """The total variation distance between the class distributions, 0 to 1."""
     there, made = sets.counts(sets.reference), sets.counts(sets.generated)
     return float(np.abs(made / made.sum() - there / there.sum()).sum() / 2)
 
@@ -108,26 +108,26 @@ def kid(sets: FeatureSets) -> float:
 
 
 def precision(sets: FeatureSets) -> float:
-    """The share of the generated samples that are among the real ones."""
+    """The fraction of the generated samples that are among the real ones."""
     return kid_precision_recall.precision(sets.generated.values, sets.some_reference)
 
 
 def recall(sets: FeatureSets) -> float:
-    """The share of the real samples that are among the generated ones."""
+    """The fraction of the real samples that are among the generated ones."""
     return kid_precision_recall.precision(sets.some_reference, sets.generated.values)
 
 
 def density(sets: FeatureSets) -> float:
-    """In how many real neighbourhoods a generated sample is, over their expected number."""
+    """The mean number of real neighbourhoods that contain a generated sample, relative to the expected number."""
     return kid_precision_recall.density(sets.generated.values, sets.some_reference)
 
 
 def cover(sets: FeatureSets) -> float:
-    """The share of the real samples that have a generated one in their neighbourhood."""
+    """The fraction of the real samples that have a generated one in their neighbourhood."""
     return kid_precision_recall.cover(sets.generated.values, sets.some_reference)
 
 
-# --- of a classifier ----------------------------------------------------------------------------------
+# --- classifier metrics -------------------------------------------------------------------------------
 
 
 def accuracy(answers: Answers) -> float:
@@ -160,14 +160,14 @@ def auroc(answers: Answers) -> float:
         is_positive = answers.labels == label
         positives = scores[is_positive]
         negatives = np.sort(scores[~is_positive])
-        # The share of the pairs that are in the right order; a tie counts half.
+        # The fraction of the pairs that are in the right order; a tie counts half.
         below = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")
         areas.append(below.mean() / 2 / len(negatives))
     return float(np.mean(areas))
 
 
 def confusion(answers: Answers) -> list[list[int]]:
-    """How many test samples of each class, in rows, were predicted as each class."""
+    """The confusion matrix: rows are true classes, and columns are predicted classes."""
     counts = np.zeros((answers.classes, answers.classes), dtype=np.int64)
     np.add.at(counts, (answers.labels, answers.predicted), 1)
     return [row.tolist() for row in counts]

@@ -11,15 +11,15 @@ from degan.storage.runs import metrics as table
 
 @dataclass(frozen=True)
 class Metric:
-    """One result.
+    """The value of one metric.
 
     Attributes:
-        name: with the sample count.
-        value: NaN where the samples are not finite (a diverged generator); a list by class.
-        seconds: the time of the metric, with the pass over the samples that metrics of one network share.
-        weights_sha256: of the Inception weights file, where the metric uses it.
-        details: more fields of its line in metrics.jsonl, such as the number of cases.
-        valid: a generator's distance or utility on the validation part; None without one.
+        name: the metric's name, including the sample count.
+        value: NaN if the samples are not finite (a diverged generator); a list for a per-class metric.
+        seconds: the computation time, including the feature pass that the metrics of one network share.
+        weights_sha256: the hash of the Inception weights file, if the metric uses it.
+        details: more fields of its record in metrics.jsonl, such as the number of cases.
+        valid: a generator's distance or utility on the validation set, if any.
     """
 
     name: str
@@ -31,13 +31,13 @@ class Metric:
 
 
 def deciding(metrics: Sequence[Metric]) -> Metric | None:
-    """The metric by which models are ranked; None without a distance, an accuracy or an error."""
+    """Return the primary metric, which ranks models; None if there is no distance, accuracy or error."""
     by_name = {metric.name: metric for metric in metrics}
     return by_name.get(table.deciding(by_name) or "")
 
 
 def score(metrics: Sequence[Metric]) -> float | None:
-    """The score of a checkpoint by `deciding`; the lowest is the best."""
+    """Return a checkpoint's score by the primary metric; lower is better."""
     metric = deciding(metrics)
     if metric is None or isinstance(metric.value, list):
         return None
@@ -45,6 +45,6 @@ def score(metrics: Sequence[Metric]) -> float | None:
 
 
 def on_validation(metrics: Sequence[Metric]) -> Metric | None:
-    """A generator's metric that ranks, with its value on the validation part; None without one."""
+    """Return a generator's primary metric with its validation value; None if there is no such value."""
     metric = deciding(metrics)
     return None if metric is None or metric.valid is None else replace(metric, value=metric.valid, valid=None)

@@ -1,13 +1,13 @@
-"""The difference between two models on the same cases, with a 95% interval in which each patient counts once.
+"""The difference between two models on the same cases, with a 95% interval clustered by patient.
 
 For a mean over cases it is a t interval of the patients' summed differences. For any other metric the patients are
 resampled, the same ones for both models. Its variance is the larger of the bootstrap's and the jackknife's, and it
-contains the bootstrap's percentile interval. The degrees of freedom fall where few patients carry the variance, as
-with rare events (Satterthwaite's approximation).
+contains the bootstrap's percentile interval. The degrees of freedom decrease if few patients account for the variance,
+as with rare events (Satterthwaite's approximation).
 
-Both have two pseudo-observations of the usual size of a difference, one in favour of each model. They keep the interval
-wide where few patients differ, or all differ equally. Where both sides were trained with several seeds, the variance
-between the seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
+Both intervals add two pseudo-observations of the typical size of a difference, one in favour of each model. These keep
+the interval wide if few patients differ, or all differ equally. If both models were trained with several seeds, the
+variance between the seeds is added. `benchmarks/intervals.py` measures how often a difference is claimed.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from degan.storage.runs.verdict import CONFIDENCE
 # With fewer patients even a difference in the same direction for all of them has a probability above 5%.
 LEAST_PATIENTS = 6
 RESAMPLES = 200
-# The jackknife leaves out groups of patients where there are more.
+# With more patients than this, the jackknife leaves out groups of patients.
 _MOST_GROUPS = 50
-# With fewer than five patients who have an event, a metric that needs one is undefined in more resamples than this.
+# With fewer than five patients who have an event, a metric that needs events is undefined in a larger fraction of
+# resamples.
 _MOST_UNDEFINED = 0.01
 _SEED = 1021
 
@@ -41,10 +42,10 @@ class Interval(NamedTuple):
 
 
 def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None) -> Interval:
-    """The interval of the difference of two means over cases.
+    """Return the interval of the difference of two means over cases.
 
     Args:
-        alone, together: finite `(seeds, n)`, n > 0; a row for each training.
+        alone, together: finite `(seeds, n)`, n > 0; one row per training run.
         patients: integers `(n,)`; None for independent cases.
     """
     differences = together.astype(np.float64) - alone
@@ -57,7 +58,7 @@ def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | Non
     usual = _usual(differences[differences != 0], alone)
     sums, sizes = np.append(sums, [usual * size, -usual * size]), np.append(sizes, [size, size])
     centre = sums.sum() / sizes.sum()
-    # A large patient pulls the centre towards itself, which hides a part of its residual.
+    # A patient with many cases pulls the centre towards itself, which hides some of its residual.
     residuals = (sums - sizes * centre) * (sizes.sum() - size) / (sizes.sum() - sizes)
     effective = observations * size**2 / np.square(sizes[:-2]).mean()
     # (variance, degrees of freedom)
@@ -73,7 +74,7 @@ def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | Non
 def of_wholes(
     alone: WholeSet, together: WholeSet, patients: np.ndarray, tick: Callable[[], None] = lambda: None
 ) -> Interval:
-    """The interval of the difference of any metric, whose two values are finite.
+    """Return the interval of the difference in any metric. Both values must be finite.
 
     Args:
         patients: integers `(n,)`.
@@ -119,7 +120,7 @@ def of_wholes(
 
 
 def _usual(differences: np.ndarray, values: np.ndarray) -> float:
-    """The usual size of a difference; where there is none, that of a value. It is 1 for right and wrong answers."""
+    """Return the RMS of the differences, or of the values if no case differs. It is 1 for right/wrong answers."""
     for sizes in (differences, values[values != 0].astype(np.float64)):
         if sizes.any():
             return math.sqrt(np.square(sizes).mean())

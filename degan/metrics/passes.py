@@ -1,11 +1,11 @@
 """Caches a forward pass, so that a user's function can be called on any subset of its cases without another pass.
 
-A metric of all cases, the test whether it is a mean over cases, and an interval all call the function on other sets of
-cases than the batches. The model still sees each case once, in a batch of the usual size:
+A whole-set metric, the check whether it is a mean over cases, and a confidence interval all call the function on sets
+of cases other than the batches. The model still sees each case once, in a batch of the usual size:
 
-* For `function(outputs, targets)` the rows of both are kept, on the CPU.
-* For `function(model, batch)` the items are kept, with the inputs and outputs of the model's calls. A later call with
-  the same inputs returns the kept outputs; any other call runs the model. So does a call with a side effect, on an
+* For `function(outputs, targets)` the outputs and targets are cached on the CPU.
+* For `function(model, batch)` the items are cached, with the inputs and outputs of the model's calls. A later call with
+  the same inputs returns the cached outputs; any other call runs the model. So does a call with a side effect, on an
   attribute or through a hook.
 """
 
@@ -25,7 +25,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflat
 
 from degan.errors import UsageError
 
-# Test-time augmentation calls the model a few times; a sliding window calls it too often to keep all.
+# Test-time augmentation calls the model a few times; a sliding window calls it too often to cache every call.
 _MOST_CALLS = 4
 # A pass over all cases at once needs about this multiple of the memory of its inputs.
 _ACTIVATIONS = 32
@@ -36,11 +36,11 @@ Handler = Callable[[nn.Module, Any, Callable[[], Any]], Any]
 
 
 class UnequalError(Exception):
-    """Cases cannot be one batch: they differ in shape, or a tensor has no row for each case."""
+    """Cases cannot be collated into one batch: they differ in shape, or a tensor lacks one row per case."""
 
 
 class RowTree(NamedTuple):
-    """Nested tensors, of which those marked by `has_rows` have one row for each case."""
+    """A pytree of tensors; the leaves marked in `has_rows` have one row per case."""
 
     leaves: list[Any]
     structure: TreeSpec
@@ -48,7 +48,7 @@ class RowTree(NamedTuple):
 
     @classmethod
     def of(cls, value: Any, count: int) -> RowTree:
-        """A copy on the CPU, since user code may change a tensor in place."""
+        """Copy a value to the CPU, since user code may change a tensor in place."""
         leaves, structure = tree_flatten(value)
         leaves = [one.detach().to(_CPU, copy=True) if isinstance(one, torch.Tensor) else one for one in leaves]
         return cls(leaves, structure, [isinstance(one, torch.Tensor) and one.shape[:1] == (count,) for one in leaves])
@@ -59,14 +59,14 @@ class RowTree(NamedTuple):
         return all(has or one is None for one, has in zip(self.leaves, self.has_rows, strict=True))
 
     def at(self, places: np.ndarray, device: torch.device = _CPU) -> Any:
-        """The value with these rows."""
+        """Rebuild the value from the rows at these indices."""
         rows = torch.from_numpy(places)
         pairs = zip(self.leaves, self.has_rows, strict=True)
         return tree_unflatten([one[rows].to(device) if has else one for one, has in pairs], self.structure)
 
     @classmethod
     def joined(cls, trees: Sequence[RowTree]) -> RowTree:
-        """Raises UnequalError."""
+        """Concatenate the trees' rows. Raises UnequalError if they do not match."""
         first = trees[0]
         if any((one.structure, one.has_rows) != (first.structure, first.has_rows) for one in trees):
             raise UnequalError
@@ -90,7 +90,7 @@ class ModuleCall(NamedTuple):
 
 @dataclass
 class OutputsPass:
-    """The rows of `(outputs, targets)`, for a function of these two."""
+    """The cached `(outputs, targets)`, for a function that takes these two arguments."""
 
     function: Callable[[Any, Any], Any]
     rows: RowTree
@@ -98,7 +98,7 @@ class OutputsPass:
 
     @classmethod
     def run(cls, function: Callable[[Any, Any], Any], outputs: Any, targets: Any, count: int) -> OutputsPass:
-        """Raises UnequalError: the outputs or the targets are not tensors with one row for each case."""
+        """Cache a batch. Raises UnequalError unless the outputs and targets are tensors with one row per case."""
         if count == 1 and isinstance(outputs, torch.Tensor) and not outputs.dim():
             outputs = outputs[None]  # A model that ends with `squeeze()`.
         rows = RowTree.of((outputs, targets), count)
@@ -111,11 +111,11 @@ class OutputsPass:
         return bytes_of(self.rows.leaves)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
-        """The function's result for the cases at these indices, or for all. Raises UsageError: it fails."""
+        """Call the function on the cases at these indices, or on all cases. Raises UsageError if it fails."""
         return self.function(*self.rows.at(np.arange(self.count) if places is None else places))
 
     def joined(self, passes: Sequence[Any]) -> OutputsPass:
-        """The cases of all these passes. Raises UnequalError."""
+        """Concatenate the cases of all these passes. Raises UnequalError."""
         if not all(isinstance(one, OutputsPass) for one in passes):
             raise UnequalError
         return OutputsPass(
@@ -125,12 +125,12 @@ class OutputsPass:
 
 @dataclass
 class BatchPass:
-    """Items and the model's calls on them, for a function of a batch.
+    """The cached items and model calls, for a function that takes a batch.
 
     Attributes:
-        function: of the batch; it calls `network`.
-        collate: from items to a batch on the network's device.
-        result: of the function for all items, or its error; None where it has not been called on all.
+        function: takes the batch, and calls `network`.
+        collate: converts items to a batch on the network's device.
+        result: the function's result or error for all items; None if it has not been called on all items.
     """
 
     function: Callable[[Any], Any]
@@ -149,7 +149,7 @@ class BatchPass:
         items: list[Any],
         batch: Any,
     ) -> BatchPass:
-        """Call the function on the batch of these items. It may fail on them, and still work on all cases."""
+        """Call the function on the batch of these items. An error is stored, since the whole set may still work."""
         found = cls(function, network, collate, items, [])
         try:
             with _intercepted(network, found._record):
@@ -168,7 +168,7 @@ class BatchPass:
         return kept + bytes_of(self.items) * (1 if self.calls else _ACTIVATIONS)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
-        """As in `OutputsPass`."""
+        """Like `OutputsPass.__call__`."""
         if places is None and isinstance(self.result, UsageError):
             raise self.result
         if places is None and isinstance(self.result, tuple):
@@ -179,7 +179,7 @@ class BatchPass:
             return self.function(batch)
 
     def joined(self, passes: Sequence[Any]) -> BatchPass:
-        """As in `OutputsPass`."""
+        """Like `OutputsPass.joined`."""
         if not all(isinstance(one, BatchPass) for one in passes):
             raise UnequalError
         items = [item for one in passes for item in one.items]
@@ -214,7 +214,7 @@ class BatchPass:
 def _replay(
     calls: list[ModuleCall], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]
 ) -> Any:
-    """The outputs of the first of the calls that had these inputs, which is then consumed; else those of the model."""
+    """Return the outputs of the first cached call with these inputs, and consume it; otherwise run the model."""
     leaves, structure = tree_flatten(inputs)
     for number, call in enumerate(calls):
         is_alike = call.module is module and call.inputs.structure == structure
@@ -228,7 +228,7 @@ Pass = OutputsPass | BatchPass
 
 
 def bytes_of(value: Any) -> int:
-    """Of the tensors and arrays in a nested value."""
+    """Return the size in bytes of the tensors and arrays in a nested value."""
     return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or _is_dense(one))
 
 
@@ -243,7 +243,7 @@ def _are_equal(first: Any, second: Any) -> bool:
 
 
 def _attributes(module: nn.Module) -> list[tuple[Any, int]]:
-    """A snapshot that reveals a pass's side effects on a module or its layers, such as a stored auxiliary loss."""
+    """Take a snapshot that reveals a pass's side effects on a module's layers, such as a stored auxiliary loss."""
     values = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(recurse=False)))
     return [(value, len(value) if isinstance(value, list | dict) else 0) for value in values]
 
@@ -258,7 +258,7 @@ def _has_inner_hooks(module: nn.Module) -> bool:
 
 
 class _Interceptor:
-    """Replaces a module's `forward`; `outermost` has the interceptor whose call is running."""
+    """Replaces a module's `forward`; `outermost` holds the interceptor whose call is running."""
 
     def __init__(self, module: nn.Module, handle: Handler, outermost: list[_Interceptor]):
         self._module = module
@@ -278,13 +278,13 @@ class _Interceptor:
             self._outermost.clear()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """A copy of the module has its own `forward`."""
+        """Give a copy of the module its own, unintercepted `forward`."""
         return copy.deepcopy(self._forward, memo)
 
 
 @contextlib.contextmanager
 def _intercepted(network: nn.Module, handle: Handler) -> Iterator[None]:
-    """A context in which `handle` makes the outermost calls of a network and of its children.
+    """Within this context, route the outermost calls of a network and of its children to `handle`.
 
     A call that needs gradients, or one in training mode, whose outputs depend on the whole batch, is left alone.
     """

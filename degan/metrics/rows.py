@@ -1,4 +1,4 @@
-"""What an evaluation gives: one row for each case of a part, and every metric as a function of these rows.
+"""The result of an evaluation: one row per case (evaluated sample), and every metric as a function of these rows.
 
 | statistic | is | can be resampled |
 | --- | --- | --- |
@@ -21,7 +21,7 @@ from degan.metrics.measures import Answers
 
 @dataclass(frozen=True)
 class Cases:
-    """The samples of a part that are evaluated; `numbers` are their indices in `source`."""
+    """The samples of a split that are evaluated; `numbers` are their indices in `source`."""
 
     source: Source
     numbers: np.ndarray
@@ -31,12 +31,12 @@ class Cases:
 
     @property
     def labels(self) -> np.ndarray:
-        """int64 (n,)."""
+        """The cases' labels, int64 (n,)."""
         return np.asarray(self.source.labels[self.numbers])
 
     @property
     def patients(self) -> np.ndarray:
-        """Integers (n,), equal for the cases of one patient; a case without a patient counts as one."""
+        """Each case's patient ID, integers (n,); a case without a patient counts as a separate patient."""
         return self.numbers if self.source.groups is None else np.asarray(self.source.groups[self.numbers])
 
     @property
@@ -45,13 +45,13 @@ class Cases:
         return {"cases": len(self), "patients": len(np.unique(self.patients))}
 
     def batches(self, size: int) -> list[np.ndarray]:
-        """The numbers in batches of nearly one size, at most `size`."""
+        """Split `numbers` into batches of nearly equal size, at most `size`."""
         return np.array_split(self.numbers, math.ceil(len(self) / size))
 
 
 @dataclass(frozen=True)
 class PerCase:
-    """The mean of `values`, float64 (n,), in which NaN leaves a case out."""
+    """The mean of `values`, float64 (n,), ignoring the cases that are NaN."""
 
     values: np.ndarray
 
@@ -69,7 +69,7 @@ class WholeSet:
     """A function of all cases at once.
 
     Attributes:
-        on: the function of the cases at these indices, which may repeat; NaN where it is undefined for them.
+        on: computes the value for the cases at these indices, which may repeat; NaN if it is undefined for them.
         is_random: whether it draws random numbers, so that leaving out one case changes the others' values.
     """
 
@@ -80,7 +80,7 @@ class WholeSet:
 
 @dataclass(frozen=True)
 class BatchMean:
-    """The mean of a function over batches; `why` explains why it is not the whole part's value, and the fix."""
+    """The mean of a function over batches; `why` explains why it is not the whole split's value, and the fix."""
 
     value: float
     why: str
@@ -91,11 +91,12 @@ Statistic = PerCase | WholeSet | BatchMean
 
 @dataclass(frozen=True)
 class Rows:
-    """One model on some cases.
+    """The results of one model on a set of cases.
 
     Attributes:
-        statistics: by their names for `degan.storage.runs.metrics`; the one that ranks models comes first.
-        answers: of a classifier; None for any other model.
+        statistics: keyed by their names in `degan.storage.runs.metrics`; the primary metric, which ranks models, comes
+            first.
+        answers: a classifier's predictions; None for any other model.
     """
 
     cases: Cases
@@ -104,7 +105,7 @@ class Rows:
 
 
 def mean_of(values: np.ndarray) -> float:
-    """The mean without NaN; NaN where nothing is left."""
+    """Return the mean, ignoring NaN; NaN if no value remains."""
     kept = values[~np.isnan(values)]
     with np.errstate(invalid="ignore"):
         return float(kept.mean()) if len(kept) else math.nan

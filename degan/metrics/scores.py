@@ -1,4 +1,4 @@
-"""What a script passes to `degan.score`, as the statistics of `degan.metrics.rows`.
+"""Converts the arguments of `degan.score` into the statistics of `degan.metrics.rows`.
 
 The cases are sorted by patient, so that two models are paired by patient in whatever order a loader has read them.
 """
@@ -33,16 +33,16 @@ from degan.storage.runs.metrics import Better, custom_name, kind_of
 from degan.training.task import is_stateful
 from degan.utils.atomic import write_atomically
 
-# Of a classifier's logits and labels.
+# The metrics that are computed from a classifier's logits and labels.
 BUILT_IN = ("accuracy", "auroc", "loss")
 
-# From outputs and targets to values by name.
+# Maps outputs and targets to values by name.
 _Function = Callable[[Any, Any], Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
 class _ScriptCases(Cases):
-    """Cases that degan has never read; `numbers` are their patients."""
+    """Cases that degan has never read; `numbers` are their patient IDs."""
 
     @property
     def patients(self) -> np.ndarray:
@@ -51,12 +51,14 @@ class _ScriptCases(Cases):
 
 @dataclass(frozen=True)
 class Scores:
-    """One model on some cases.
+    """The scores of one model on a set of cases.
 
     Attributes:
-        statistics: by their names for `degan.storage.runs.metrics`; the first one ranks models.
+        statistics: keyed by their names in `degan.storage.runs.metrics`; the first is the primary metric, which ranks
+            models.
         patients: integers (n,), equal for the cases of one patient.
-        identity: a digest of the patients, else of the targets; it differs where two models had other cases.
+        identity: a digest of the patients, or else of the targets; it differs if two models were scored on different
+            cases.
     """
 
     statistics: dict[str, PerCase | WholeSet]
@@ -68,12 +70,12 @@ class Scores:
         return Rows(_ScriptCases(cast(Any, None), self.patients), dict(self.statistics))
 
     def is_like(self, other: Scores) -> bool:
-        """Whether both are of the same cases and rank by the same metric, so that they can be compared."""
+        """Whether both cover the same cases and have the same primary metric, so that they can be compared."""
         (name, first), (theirs, second) = (next(iter(one.statistics.items())) for one in (self, other))
         return (self.identity, name, type(first)) == (other.identity, theirs, type(second))
 
     def repeats(self, other: Scores) -> bool:
-        """Whether these are the same cases with the same results, for each case where there is one."""
+        """Whether `other` has the same cases and the same results, compared per case if possible."""
         first, second = (next(iter(one.statistics.values())) for one in (self, other))
         if not self.is_like(other):
             return False
@@ -83,19 +85,19 @@ class Scores:
 
     @property
     def values(self) -> dict[str, float]:
-        """By the user's names."""
+        """The metrics' values, under the names that the user gave them."""
         return {kind_of(name).word: one.value for name, one in self.statistics.items()}
 
     @property
     def cost(self) -> float:
-        """The value that ranks, such that the lowest is the best; infinite where it is not finite."""
+        """The primary metric, signed so that lower is better; infinity if it is not finite."""
         name, first = next(iter(self.statistics.items()))
         if not math.isfinite(first.value):
             return math.inf
         return first.value if kind_of(name).better == "lower" else -first.value
 
     def metrics(self, is_test: bool) -> list[Metric]:
-        """The records. Validation records have their own names and rank nothing, so they cannot pass for tests."""
+        """Return the metric records. Validation records are renamed and never rank, so they cannot pass for tests."""
         counts = self.rows.cases.counts
         found = []
         for name, one in self.statistics.items():
@@ -113,7 +115,7 @@ def scores_of(
     patients: Any = None,
     better: Mapping[str, Better] | None = None,
 ) -> Scores:
-    """The arguments are those of `degan.score`. Raises UsageError; errors of the user's function propagate."""
+    """Compute the scores for `degan.score`. Raises UsageError; errors of the user's function propagate."""
     stated: dict[str, Better] = {}
     if targets is None and metrics is None:
         if not isinstance(outputs, Mapping) or not outputs:
@@ -148,7 +150,7 @@ def _refusal(why: str) -> UsageError:
 
 
 def _copied(value: Any, word: str) -> Any:
-    """Tensors on the CPU, or arrays, alone or in a dict or tuple. A list has one item for each case."""
+    """Copy tensors (to the CPU) or arrays, alone or in a dict or tuple. A list has one item per case."""
     if isinstance(value, torch.Tensor):
         is_narrow = value.is_floating_point() and value.element_size() < 4
         # A subclass may index slowly or not at all by rows.
@@ -168,7 +170,7 @@ def _copied(value: Any, word: str) -> Any:
 
 
 def _count(arrays: list[Any], expected: str) -> int:
-    """The number of cases, which is the first dimension of all arrays."""
+    """Return the number of cases, which is the first dimension of all arrays."""
     lengths = {len(one) if one.ndim else 0 for one in arrays}
     if len(lengths) != 1 or 0 in lengths:
         shapes = " and ".join(str(tuple(one.shape)) for one in arrays)
@@ -177,7 +179,7 @@ def _count(arrays: list[Any], expected: str) -> int:
 
 
 def _by_patient(patients: Any, count: int, targets: Any) -> tuple[np.ndarray, np.ndarray, str]:
-    """The order of the cases, their patients in that order, and `Scores.identity`."""
+    """Return the indices that sort the cases by patient, the patient IDs in that order, and `Scores.identity`."""
     digest = xxhash.xxh3_128(str(count).encode())
     if patients is None:
         for one in tree_leaves(targets):
@@ -201,7 +203,7 @@ def _by_patient(patients: Any, count: int, targets: Any) -> tuple[np.ndarray, np
 
 
 def _at(rows: Any, places: np.ndarray) -> Any:
-    """A copy of these rows, which a function may change in place."""
+    """Return a copy of these rows, which a function may change in place."""
     return tree_map(lambda one: one[torch.from_numpy(places) if isinstance(one, torch.Tensor) else places], rows)
 
 
@@ -209,7 +211,7 @@ def _at(rows: Any, places: np.ndarray) -> Any:
 
 
 def _functions(metrics: Any, stated: dict[str, Better], name: str | None = None) -> list[_Function]:
-    """Each metric as a function; `stated` gets the directions that objects of torchmetrics know."""
+    """Convert each metric to a function, and add the directions that are known to `stated`."""
     if isinstance(metrics, str):
         if metrics not in BUILT_IN:
             raise _refusal(f"no built-in metric {metrics!r}; use {', '.join(BUILT_IN)}, or a function")
@@ -240,7 +242,7 @@ def _functions(metrics: Any, stated: dict[str, Better], name: str | None = None)
 
 
 def _computed(metric: Any, outputs: Any, targets: Any) -> Any:
-    """An object of torchmetrics on these cases, and on those of no other rank."""
+    """Compute a torchmetrics object on these cases only, without synchronising across ranks."""
     metric.reset()
     metric.sync_on_compute = metric._to_sync = False
     metric.update(*tree_map(torch.as_tensor, (outputs, targets)))
@@ -301,7 +303,7 @@ def _measured(function: _Function, rows: Any, count: int) -> dict[str, PerCase |
 
 
 def _numbers(name: str, value: Any) -> np.ndarray:
-    """float64, of any shape."""
+    """Convert a value of any shape to a float64 array."""
     if isinstance(value, torch.Tensor):
         return np.array(value.detach().to("cpu", torch.float64).numpy())
     if isinstance(value, list | tuple) and value:
@@ -323,7 +325,7 @@ def _shaped(name: str, values: np.ndarray, count: int) -> np.ndarray:
 def _named(
     statistics: dict[str, PerCase | WholeSet], stated: Mapping[str, Better], better: Mapping[str, Better] | None
 ) -> dict[str, PerCase | WholeSet]:
-    """The statistics under names that carry their direction, which is never guessed."""
+    """Return the statistics under names that encode their direction, which is never guessed."""
     better = {} if better is None else better
     if not statistics:
         raise _refusal('the metrics return nothing; return numbers by name: {"dice": dice}')
@@ -343,11 +345,11 @@ def _named(
     return found
 
 
-# --- from one process to another ----------------------------------------------------------------------
+# --- serialisation ------------------------------------------------------------------------------------
 
 
 class _StoredScores(msgspec.Struct):
-    """The statistic that ranks: its value for each case, or else for each resample of an interval, by `_key`."""
+    """The primary metric: its value for each case, or else for each bootstrap resample, keyed by `_key`."""
 
     name: str
     patients: list[int]
@@ -375,7 +377,7 @@ def write(path: Path, scores: Scores) -> None:
 
 
 def read(path: Path) -> Scores:
-    """The inverse of `write`. Raises OSError, msgspec.DecodeError."""
+    """Read a file saved by `write`. Raises OSError or msgspec.DecodeError."""
     stored = msgspec.msgpack.decode(path.read_bytes(), type=_StoredScores)
     first: PerCase | WholeSet = WholeSet(stored.value, lambda places: stored.of_resamples[_key(places)])
     if stored.of_cases is not None:

@@ -1,7 +1,7 @@
-"""The one evaluation of classifiers, recommenders and custom tasks: a model and some cases in, `Rows` out.
+"""Evaluates classifiers, recommenders and custom tasks: runs a model on a set of cases, and returns `Rows`.
 
 The monitor, `degan evaluate`, the verdict and the arena all call `TaskEvaluator.rows`. A worker's test cases are the
-whole test part of its data, or `run.evaluate_samples` of it, whatever its shard is.
+whole test set of its data, or `run.evaluate_samples` samples of it, regardless of its shard.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ Model = Callable[[torch.Tensor], torch.Tensor]
 
 
 class TaskEvaluator:
-    """Measures the models of one experiment, by the built-in metrics and by the user's functions.
+    """Evaluates the models of one experiment, with the built-in metrics and the user's functions.
 
     Args:
-        train: the dataset's training part, if the caller has loaded it; the other parts must come from the same load.
+        train: the dataset's training set, if the caller has loaded it; the other splits must come from the same load.
         generators: the random generators of the user's code, besides the global ones.
 
     Attributes:
-        newest_confusion: as `measures.confusion`, of the newest `evaluate`; None before the first.
+        newest_confusion: the confusion matrix of the latest `evaluate` call; None before the first call.
     """
 
     def __init__(self, settings: Experiment, train: Source | None = None, generators: Sequence[Any] = ()) -> None:
@@ -75,30 +75,30 @@ class TaskEvaluator:
 
     @cached_property
     def test(self) -> Cases:
-        """The test cases, which may be none; all cases of external data. Raises DataError: they cannot be read."""
+        """The test cases, possibly empty; for external data, all cases. Raises DataError if they are unreadable."""
         source = self._parts[0]
         order = np.random.default_rng(_SEED).permutation(len(source))
         return Cases(source, np.sort(order[: self._settings.run.evaluate_samples]))
 
     @cached_property
     def valid(self) -> Cases | None:
-        """The validation cases; None without any. Raises as `test`."""
+        """The validation cases, if any. Raises like `test`."""
         source = self._parts[1]
         return None if source is None else Cases(source, np.arange(len(source)))
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
-        """Of one sample of the dataset, (C, H, W) or (2,); () for a raw dataset."""
+        """The shape of one sample of the dataset, (C, H, W) or (2,); () for a raw dataset."""
         return self.test.source.sample_shape
 
     @property
     def classes(self) -> int:
-        """How many classes the dataset has."""
+        """The number of classes in the dataset."""
         return len(self.test.source.classes)
 
     @contextlib.contextmanager
     def isolated(self, *models: Model) -> Iterator[None]:
-        """A context for user code: it draws the same numbers each time, and changes no model and no random stream."""
+        """Run user code with fixed seeds, and restore the models and random generators afterwards."""
         seed = spawn_seed(self._settings.seed, "evaluation")
         networks = [model for model in models if isinstance(model, nn.Module)]
         with contextlib.ExitStack() as stack:
@@ -112,14 +112,14 @@ class TaskEvaluator:
 
     @device_memory.in_evaluation
     def rows(self, model: Model, cases: Cases, for_interval: bool = False) -> Rows:
-        """A model on some cases, at least one. A custom metric replaces a built-in one of the same name.
+        """Evaluate a model on at least one case. A custom metric replaces the built-in metric of the same name.
 
         Args:
-            for_interval: only the statistic that ranks is needed; resample it within `isolated`.
+            for_interval: whether only the primary metric is needed; resample it within `isolated`.
 
         Raises:
-            ValueError: a classifier gives logits of another shape.
-            UsageError: the data cannot be read, or a function of the user's fails.
+            ValueError: a classifier returns logits of the wrong shape.
+            UsageError: the data cannot be read, or a custom function fails.
         """
         settings, shape = self._settings, cases.source.sample_shape
         size = settings.run.evaluate_batch_size or settings.data.batch_size
@@ -144,7 +144,7 @@ class TaskEvaluator:
         return Rows(cases, dict(sorted(statistics.items(), key=lambda item: item[0] != ranking)), answers)
 
     def evaluate(self, model: Model, cases: Cases | None = None) -> list[Metric]:
-        """All metrics on these cases, or on the test cases; none without cases. Raises as `rows`.
+        """Compute all metrics on these cases, by default the test cases; [] if there are none. Raises like `rows`.
 
         The first metric carries the total time.
         """
@@ -162,7 +162,7 @@ class TaskEvaluator:
         return [dataclasses.replace(found[0], seconds=time.perf_counter() - began), *found[1:]]
 
     def rehearse(self, model: Model) -> None:
-        """Try the user's functions on some test cases, or on all where these are too few for them. Raises as `rows`."""
+        """Try the user's functions on a few test cases, and on all cases if that fails. Raises like `rows`."""
         cases = self.test if len(self.test) else self.valid
         if cases is None:
             return
@@ -174,21 +174,21 @@ class TaskEvaluator:
             self.evaluate(model)
 
     def validate(self, model: Model, cases: Cases | None = None) -> Metric | None:
-        """The metric that ranks, on some validation cases or on all; None without any, or where it fails on them."""
+        """Compute the primary metric on `cases` or the validation set; None if there is no such set, or if it fails."""
         cases = self.valid if cases is None else cases
         if cases is None:
             return None
         try:
             name, statistic = next(iter(self.rows(model, cases).statistics.items()))
         except UsageError as error:
-            # A small part may lack a class, which is no reason to end a run.
+            # A small validation set may lack a class, which is no reason to end a run.
             user_code.warn(f"there is no validation metric, because on that part {str(error).splitlines()[0]}")
             return None
         return Metric(name, statistic.value, 0.0, details=_details(statistic, cases))
 
 
 def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
-    """The case counts and caveats of a metric."""
+    """Return the case counts and caveats of a metric."""
     details: dict[str, Any] = dict(cases.counts)
     if isinstance(statistic, PerCase) and statistic.left_out:
         details["left_out"] = statistic.left_out
@@ -198,7 +198,7 @@ def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
 
 
 def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
-    """A classifier's predictions for the cases. Raises ValueError: logits of another shape."""
+    """Run a classifier on the cases. Raises ValueError if its logits have the wrong shape."""
     pieces = []
     classes = len(cases.source.classes)
     for numbers in batches:
@@ -209,20 +209,20 @@ def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.
 
 
 def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
-    """From float64 `(n, classes)` on the CPU, and int64 `(n,)`."""
+    """Build the predictions from float64 logits `(n, classes)` on the CPU, and int64 labels `(n,)`."""
     predicted = logits.argmax(dim=1).numpy()
     return measures.Answers(
         labels=labels,
         predicted=predicted,
         # A case with a non-finite logit counts as wrong.
         is_right=(predicted == labels) & torch.isfinite(logits).all(dim=1).numpy(),
-        # A sum in sorted order, so that rounding breaks no tie between two samples.
+        # Sum in sorted order, so that rounding breaks no tie between two samples.
         scores=(logits - logits.sort(dim=1).values.logsumexp(dim=1, keepdim=True)).numpy(),
     )
 
 
 def _of_answers(answers: measures.Answers) -> dict[str, Statistic]:
-    """The rows of the table of metrics that are one number."""
+    """Return the built-in classifier metrics that are scalars."""
 
     def whole(function: Callable[[measures.Answers], float]) -> WholeSet:
         return WholeSet(function(answers), lambda places: function(answers.at(places)))
@@ -233,7 +233,7 @@ def _of_answers(answers: measures.Answers) -> dict[str, Statistic]:
 
 
 def _of_ratings(model: Model, cases: Cases) -> dict[str, Statistic]:
-    """The root mean square error of the predicted stars, and the mean square error."""
+    """Return the root mean square error of the predicted stars, and the mean square error."""
     batch = cases.source.batch(cases.numbers)
     squares = (_outputs(model, batch.samples) - stars(batch.labels)).double().square().numpy()
     return {
@@ -243,5 +243,5 @@ def _of_ratings(model: Model, cases: Cases) -> dict[str, Statistic]:
 
 
 def _outputs(model: Model, samples: torch.Tensor) -> torch.Tensor:
-    """On the CPU, whatever the device of a network is."""
+    """Run the model on its own device, and return the outputs on the CPU."""
     return model(samples.to(device_of(model)) if isinstance(model, nn.Module) else samples).detach().cpu()

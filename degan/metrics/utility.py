@@ -36,13 +36,13 @@ Labels = torch.Tensor | np.ndarray
 
 
 def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, device: torch.device = CPU) -> nn.Module:
-    """The classifier after `STEPS` batches of these samples, in evaluation mode.
+    """Train the classifier for `STEPS` batches of these samples, and return it in evaluation mode.
 
     Args:
         samples: float `(n, C, H, W)` in [-1, 1], or `(n, values)`; n > 0. A side above 32 pixels is averaged down to
             32. `reduce` does the same in advance, to save memory.
         labels: integers `(n,)` below `classes`. A class may have no samples.
-        device: of the classifier; the samples go there batch by batch.
+        device: the classifier's device; the samples are moved there batch by batch.
     """
     samples, targets = reduce(samples.detach().to("cpu", torch.float32)), torch.as_tensor(labels).to("cpu", torch.int64)
     if not 0 < len(samples) == len(targets):
@@ -69,14 +69,14 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, de
 
 @torch.no_grad()
 def predict(network: nn.Module, samples: torch.Tensor) -> np.ndarray:
-    """The class of each sample, int64 `(n,)`; the samples are shaped as those of `train`."""
+    """Predict the class of each sample, int64 `(n,)`; the samples have the same shape as in `train`."""
     device = device_of(network)
     batches = (reduce(batch.to("cpu", torch.float32)).to(device) for batch in samples.split(_INFERENCE_BATCH))
     return torch.cat([network(batch).argmax(dim=1) for batch in batches]).cpu().numpy()
 
 
 class _Standardise(nn.Module):
-    """Scales each value of a vector to the mean 0 and deviation 1 that it has in the training samples."""
+    """Standardises each feature with its mean and standard deviation in the training samples."""
 
     def __init__(self, samples: torch.Tensor):
         super().__init__()
@@ -89,7 +89,7 @@ class _Standardise(nn.Module):
 
 
 def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn.Module:
-    """Three strided convolutions for images, an MLP for all other samples."""
+    """Build three strided convolutions for images, or an MLP for all other samples."""
     is_image = samples.ndim == 4
     layers: list[nn.Module] = []
 
@@ -116,7 +116,7 @@ def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn
 
 
 def _shifted(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:
-    """A batch of images, shifted by a few pixels. They are not mirrored: that can change the class, as with b and d."""
+    """Shift a batch of images by a few pixels. They are not mirrored: that can change the class, as with b and d."""
     if batch.ndim != 4:
         return batch
     height, width = batch.shape[2:]

@@ -26,9 +26,9 @@ from degan.storage.runs import metrics as table
 from degan.training.random_generators import CPU, seeded
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
-# Samples of each class, within bounds for all classes together.
+# The number of samples per class, and the bounds on the total over all classes.
 PER_CLASS, LEAST, MOST = 150, 1200, 6000
-# The classifier's training sees no more samples than these.
+# The maximum number of samples that the classifier sees in training.
 _SEEN = utility.STEPS * utility.BATCH_SIZE
 _BATCH_SIZE = 250
 
@@ -38,7 +38,7 @@ class Conditional(NamedTuple):
 
     Attributes:
         classes: the labels that it can generate.
-        draw: `(count, random generator, label)` to that many samples of the class.
+        draw: maps `(count, random generator, label)` to that many samples of the class.
     """
 
     classes: Sequence[int]
@@ -48,7 +48,7 @@ class Conditional(NamedTuple):
     def of(
         cls, generate: Callable[[torch.Tensor, torch.Tensor], torch.Tensor], latent: int, classes: Sequence[int]
     ) -> Conditional:
-        """From a function of latents `(n, latent)` and labels `(n,)`."""
+        """Wrap a function of latents `(n, latent)` and labels `(n,)`."""
 
         def draw(count: int, random: torch.Generator, label: int) -> torch.Tensor:
             return generate(torch.randn(count, latent, generator=random), torch.full((count,), label))
@@ -57,12 +57,12 @@ class Conditional(NamedTuple):
 
 
 class UtilityEvaluator:
-    """Trains the small classifier, and tests it on the whole test part. Results on a shard are computed once.
+    """Trains the small classifier, and tests it on the whole test set. Results on a shard are computed once.
 
     Args:
-        digest: of the dataset as the training has read it; "" where that is unknown.
-        valid: the validation part; None without one.
-        device: of the classifier.
+        digest: the digest of the dataset as it was read for training; "" if it is unknown.
+        valid: the validation set, if any.
+        device: the classifier's device.
     """
 
     def __init__(self, settings: Experiment, digest: str = "", valid: Source | None = None, device: torch.device = CPU):
@@ -72,7 +72,7 @@ class UtilityEvaluator:
 
     @cached_property
     def test(self) -> Source:
-        """The test part. Raises DataError: it cannot be read, or the data has changed."""
+        """The test set. Raises DataError if it cannot be read, or the data has changed."""
         data = self._settings.data
         with _undisturbed():
             test = load(data, self._settings.image_size, "train" if data.is_external else "test")
@@ -80,11 +80,11 @@ class UtilityEvaluator:
         return test
 
     def measure(self, generator: Conditional, shard: Shard | None, seed: int = 0) -> list[Metric]:
-        """The metrics; NaN where a sample is not finite.
+        """Compute the utility metrics; NaN if a sample is not finite.
 
         Args:
-            shard: the worker's real data, for a reference classifier; None if the generator belongs to no worker.
-            seed: of the latents.
+            shard: the worker's real data, for a baseline classifier; None if the generator belongs to no worker.
+            seed: the seed for the latents.
         """
         samples = self._draw(generator, self._per_class(generator), seed)
         network = None if samples is None else self._trained(samples, 0)
@@ -96,14 +96,14 @@ class UtilityEvaluator:
         return [overall, by_class, *of_reals]
 
     def alone(self, shard: Shard, seed: int) -> nn.Module:
-        """The classifier after training on the shard."""
+        """Return the classifier trained on the shard alone."""
         known = self._alone.setdefault(shard, {})
         if seed not in known:
             known[seed] = self._trained(self._read(shard), seed)
         return known[seed]
 
     def together(self, shard: Shard, generator: Conditional, seed: int) -> nn.Module | None:
-        """The classifier after training on the shard and on samples; None where a sample is not finite."""
+        """Return the classifier trained on the shard plus generated samples; None if a sample is not finite."""
         real = self._read(shard)
         # A large shard must not outweigh the classes that only the samples have.
         like_real = min(len(real.labels) // len(real.labels.unique()), _SEEN // len(generator.classes))
@@ -114,7 +114,7 @@ class UtilityEvaluator:
         return self._trained(both, seed)
 
     def is_right(self, network: nn.Module, part: Source) -> np.ndarray:
-        """Which samples of a part a classifier gets right, bool `(n,)`."""
+        """Return which samples of a split a classifier gets right, bool `(n,)`."""
         predicted = [utility.predict(network, some) for some in self._chunks(part.take, np.arange(len(part)))]
         return np.asarray(np.concatenate(predicted) == part.labels)
 
@@ -158,7 +158,7 @@ class UtilityEvaluator:
         return Batch(torch.cat(list(pieces)), torch.from_numpy(shard.labels[chosen]))
 
     def _chunks(self, take: Callable[[np.ndarray], torch.Tensor], indices: np.ndarray) -> Iterator[torch.Tensor]:
-        """Real samples as the classifier sees them, a few at a time."""
+        """Yield downsampled real samples, a few at a time."""
         size = batch_size_for(_BATCH_SIZE, self.test.sample_shape)
         for start in range(0, len(indices), size):
             with _undisturbed(start):
@@ -168,6 +168,6 @@ class UtilityEvaluator:
 
 @contextlib.contextmanager
 def _undisturbed(seed: int = 0) -> Iterator[None]:
-    """Custom datasets and networks may draw from the global generators; their states are restored afterwards."""
+    """Seed the global generators, which custom datasets and networks may use, and restore them afterwards."""
     with seeded(seed), libraries_seeded(seed):
         yield

@@ -1,13 +1,13 @@
-"""The values of a user's function on a whole part, whatever the batch size and the order of the cases.
+"""Evaluates a user's function on a whole split, independently of the batch size and the order of the cases.
 
-1. Where the rows of all cases are small, the function is called once, on all of them.
-2. Else the part is read batch by batch, in bounded memory. A key is a mean over cases if the function returns one value
-   for each case, or if in every batch it equals the mean of its values on the single cases. Pairs of cases from
-   different batches must agree as well.
+1. If the data of all cases is small, the function is called once, on all of it.
+2. Otherwise the split is read batch by batch, in bounded memory. A key (one metric of the function's result) is a mean
+   over cases if the function returns one value for each case, or if in every batch it equals the mean of its values on
+   the single cases. Pairs of cases from different batches must agree as well.
 3. For any other key the rows of all cases are gathered, and the function is called once.
-4. Where they do not fit into memory or into one batch, the key is a mean of batches, and is marked as such.
+4. If they do not fit into memory or into one batch, the key is a mean of batches, and is marked as such.
 
-An interval starts at step 2, because one value for each case needs no resampling.
+For a confidence interval, evaluation starts at step 2, because one value for each case needs no resampling.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _TOLERANCE = 1e-4
 UNEQUAL = "the cases differ in size, and do not form one batch"
 TOO_LARGE = "all cases together do not fit into memory"
 
-# By key, float64: () for a value of all cases, or (n,) for one of each.
+# Float64 values by key: shape () for all cases together, or (n,) per case.
 Values = dict[str, np.ndarray]
 
 
@@ -50,8 +50,9 @@ class Function(Protocol):
     """A user's function with its model.
 
     Attributes:
-        is_loss: a loss that is NaN for one case is NaN overall, and a stochastic loss is treated as a mean over cases.
-        fix: how the user gets the whole part's value where the cases do not fit.
+        is_loss: whether it is a loss. A loss that is NaN for one case is NaN overall, and a stochastic loss is treated
+            as a mean over cases.
+        fix: advice on how to get the whole split's value if the cases do not fit.
     """
 
     is_loss: bool
@@ -61,14 +62,14 @@ class Function(Protocol):
         """Read cases. Raises UsageError."""
 
     def run(self, items: list[Any]) -> Pass:
-        """One pass over these items. Raises UnequalError: several do not form a batch; UsageError."""
+        """Run one pass over these items. Raises UnequalError if they do not form a batch, or UsageError."""
 
     def values(self, result: Any, count: int) -> Values:
-        """A result of the function for `count` cases. Raises UsageError: it is malformed."""
+        """Parse the function's result for `count` cases. Raises UsageError if it is malformed."""
 
 
 def measure(function: Function, cases: Cases, batch_size: int, for_interval: bool = False) -> dict[str, Statistic]:
-    """Each key of the function on all cases. Raises UsageError: the function fails, with its own error."""
+    """Compute each key of the function on all cases. Raises UsageError with the function's error if it fails."""
     return _Measurement(function, cases, batch_size).run(for_interval)
 
 
@@ -77,11 +78,11 @@ class _BatchResults:
     """The results collected batch by batch.
 
     Attributes:
-        values: by key, for each batch the values of its cases, as long as the key may be a mean over cases.
+        values: each batch's per-case values, for the keys that may still be a mean over cases.
         of_batches: by key, the value of each batch.
-        sizes: of the batches.
+        sizes: the size of each batch.
         are_explicit: the keys for which the function returns one value for each case.
-        error: of the first batch on which the function fails.
+        error: the error of the first batch on which the function fails.
     """
 
     values: dict[str, list[np.ndarray]] = field(default_factory=dict)
@@ -134,7 +135,7 @@ class _Measurement:
         return PerCase(np.full_like(values, math.nan) if is_diverged else values)
 
     def _passes(self) -> Iterator[Pass]:
-        """The passes over all cases in order; cases of unequal size are run one by one."""
+        """Yield the passes over all cases in order; cases of unequal size are run one by one."""
         for numbers in self._cases.batches(self._batch_size):
             before = torch.get_rng_state()
             items = self._function.items(numbers)
@@ -149,7 +150,7 @@ class _Measurement:
     # --- all cases at once ----------------------------------------------------------------------
 
     def _at_once(self, most_bytes: float, is_shortcut: bool = False) -> dict[str, Statistic] | None:
-        """One call on all cases; None where a shortcut saves nothing.
+        """Call the function once on all cases; None if `is_shortcut` is set and the shortcut would save nothing.
 
         Raises:
             UnequalError, MemoryError: the cases do not fit.
@@ -175,7 +176,7 @@ class _Measurement:
         }
 
     def _whole_or_why(self, stream: _BatchResults) -> tuple[dict[str, Statistic] | None, str]:
-        """The values of one call on all cases, or why there are none. Raises UsageError: a batch fails too."""
+        """Return the values of one call on all cases, or why that failed. Raises UsageError if a batch fails too."""
         try:
             return self._at_once(_SHARE_OF_MEMORY * (memory.free_bytes() or _USUAL_MEMORY_BYTES)), ""
         except (UnequalError, MemoryError) as error:
@@ -215,7 +216,7 @@ class _Measurement:
         return stream
 
     def _of_cases(self, one: Pass, values: Values) -> Values:
-        """The values of a batch's cases, for the keys whose value for the batch is the mean of these."""
+        """Return the per-case values of a batch, for the keys whose batch value is the mean of those values."""
         if one.count == 1 or self._is_random and self._function.is_loss:
             return {key: np.broadcast_to(value, one.count) for key, value in values.items()}
         found = {key: value for key, value in values.items() if value.ndim}
@@ -233,7 +234,7 @@ class _Measurement:
         return found
 
     def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _BatchResults) -> bool:
-        """Whether a key is the mean over two cases of any batches: the lowest and the highest, and some at random."""
+        """Whether a key is also a mean on pairs of cases across batches: the extreme pair, and some random pairs."""
         if len(values) < 2 or self._is_random and (self._function.is_loss or key in stream.are_explicit):
             return True
         random = np.random.default_rng(0)
@@ -246,7 +247,7 @@ class _Measurement:
                 ]
                 results = [one() for one in passes], passes[0].joined(passes)()
             except (UsageError, UnequalError):
-                # Without a pair, batches of several cases or a value for each case are all the evidence.
+                # If no pair can be tested, the only evidence is per-case values, or batches of several cases.
                 return key in stream.are_explicit or min(stream.sizes) > 1 and not _is_constant(values)
             singles = np.array([self._function.values(result, 1)[key].item() for result in results[0]])
             if not _is_mean(mean_of(self._function.values(results[1], 2)[key].reshape(-1)), singles):
@@ -254,9 +255,9 @@ class _Measurement:
         return True
 
     def _fail_when_shuffled(self, means: Values) -> set[str]:
-        """The keys that are not a mean over the cases of shuffled batches.
+        """Return the keys that are not a mean over the cases of shuffled batches.
 
-        A recall is such a mean in every batch of one class, which occur in a part that is sorted by class.
+        Recall, for example, is such a mean in every single-class batch, and a split sorted by class has such batches.
         """
         failed: set[str] = set()
         order = np.random.default_rng(0).permutation(len(self._cases))
@@ -274,13 +275,13 @@ class _Measurement:
 
 
 class _Resampled:
-    """The function on any cases of a pass."""
+    """Evaluates the function on any subset of the cases of a pass."""
 
     def __init__(self, function: Function, whole: Pass, is_random: bool):
         self._function, self._whole, self._is_random = function, whole, is_random
 
     def of(self, key: str) -> Callable[[np.ndarray], float]:
-        """The value of one key; NaN where the function fails."""
+        """Return a function from case indices to the value of one key; it returns NaN on failure."""
 
         def on(places: np.ndarray) -> float:
             # Two models get the same noise for the same cases.
@@ -299,7 +300,7 @@ def _is_constant(values: np.ndarray) -> bool:
 
 
 def _is_mean(value: float, of_cases: np.ndarray) -> bool:
-    """Whether a value is the mean of these, without those that are NaN or with them."""
+    """Whether `value` is the mean of the per-case values, with NaN either ignored or propagated."""
     if math.isnan(value):
         return bool(np.isnan(of_cases).any())
     mean = mean_of(of_cases)
@@ -307,7 +308,7 @@ def _is_mean(value: float, of_cases: np.ndarray) -> bool:
 
 
 def _is_same(per_case: Statistic | None, whole: Statistic, is_sure: bool) -> bool:
-    """Whether the values of the cases stand for the whole part; they can be left out and compared one by one."""
+    """Whether the per-case values can replace the whole-split value, so that cases can be compared individually."""
     return isinstance(per_case, PerCase) and (is_sure or _is_mean(whole.value, per_case.values))
 
 
@@ -316,7 +317,7 @@ def _shapes(item: Any) -> tuple[tuple[int, ...], ...]:
 
 
 def _cropped(items: Sequence[Any]) -> list[Any]:
-    """The items with each array cropped to the shape that all have."""
+    """Crop each array of the items to the largest shape that all items share."""
     flat = [tree_flatten(item) for item in items]
     if any(structure != flat[0][1] for _, structure in flat):
         return list(items)
@@ -332,7 +333,7 @@ def _cropped(items: Sequence[Any]) -> list[Any]:
 
 @contextlib.contextmanager
 def _quietly() -> Iterator[None]:
-    """Libraries warn about metrics that are undefined for the single cases and small samples that degan probes."""
+    """Silence libraries' warnings about metrics that are undefined on the small subsets that degan probes."""
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")
         yield

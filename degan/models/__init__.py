@@ -28,7 +28,7 @@ from degan.utils.device_draws import drawn_on_cpu
 
 __all__ = ["build", "latent_of", "pair_of"]
 
-# By the tag of the settings that each takes.
+# The builder of each model, by the tag of its settings.
 _BUILDERS: dict[str, Callable[[Any, tuple[int, ...]], tuple[nn.Module, nn.Module]]] = {
     "lsgan": lsgan.build,
     "dcgan": dcgan.build,
@@ -40,19 +40,19 @@ _BUILDERS: dict[str, Callable[[Any, tuple[int, ...]], tuple[nn.Module, nn.Module
 
 
 def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
-    """A fresh generator and discriminator, float32, in training mode, on the CPU.
+    """Create a generator and discriminator, float32, in training mode, on the CPU.
 
     Weights come from torch's global generator: seed it with `torch.manual_seed` before the call.
 
     Args:
         settings: the model block of an experiment; its tag picks the pair.
-        sample_shape: (channels, height, width) with 1 or 3 channels. It decides, and not `settings.image_size`, because
-            a custom dataset has its own size. (2,) for points, which only `mlp` supports.
-        classes: of a conditional run, for a custom network that takes the labels itself.
+        sample_shape: (channels, height, width) with 1 or 3 channels, or (2,) for points, which only `mlp` supports. It
+            overrides `settings.image_size`, because a custom dataset has its own size.
+        classes: the number of classes in a conditional run, for a custom network that takes the labels itself.
 
     Raises:
         SettingsError: the model cannot make samples of this shape.
-        UsageError: a custom network fails, or returns another shape.
+        UsageError: a custom network fails, or returns the wrong shape.
     """
     if isinstance(settings, OwnModel):
         return custom.build(settings, tuple(sample_shape), classes)
@@ -70,7 +70,7 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
 
 
 def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
-    """The settings for images of this size. Raises SettingsError: the model does not support it."""
+    """Return the settings for images of this size. Raises SettingsError if the model does not support it."""
     sizes = get_args(get_type_hints(type(settings))["image_size"])
     if sizes and (height != width or height not in sizes):
         name = settings.__struct_config__.tag
@@ -83,13 +83,13 @@ def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
 
 
 def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -> tuple[nn.Module, nn.Module]:
-    """The networks of an experiment: those of `build`, with the spectral norm and the classes where it asks for them.
+    """Like `build`, but adds spectral normalisation and class conditioning if the experiment asks for them.
 
     Source: Miyato et al. 2018 (arXiv:1802.05957) for the spectral norm: each weight of the discriminator is divided by
     its largest singular value, which is tracked by one power iteration in each pass.
 
     Args:
-        classes: of the data; ignored by an unconditional pair.
+        classes: the number of classes in the data; ignored by an unconditional pair.
 
     Raises:
         SettingsError, UsageError: as in `build`.
@@ -98,7 +98,7 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
         return private_generator.build(sample_shape, classes)
     generator, discriminator = build(settings.gan, sample_shape, classes * settings.conditional)
     if isinstance(generator, projected.Generator) and isinstance(discriminator, projected.Discriminator):
-        # Its heads have the spectral norm in any case.
+        # Its heads always have spectral normalisation.
         if settings.conditional:
             generator.make_conditional(classes)
             discriminator.make_conditional(classes)

@@ -1,7 +1,7 @@
 """A pretrained ResNet-18 with a dense layer on the pooled outputs of its four stages.
 
-Each BatchNorm layer is folded into its convolution. So the network has no running statistics, and computes the same in
-training and in evaluation, also when it is fine-tuned at sites whose images differ.
+Each BatchNorm layer is folded into its convolution. So the network has no running statistics, and behaves the same in
+training and in evaluation, even when it is fine-tuned at sites whose images differ.
 
 Source: He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016). Departure: the dense layer reads all four
 stages, because the early ones transfer better to images that are unlike ImageNet's.
@@ -25,7 +25,7 @@ FEATURES = sum(WIDTHS)
 
 
 class FoldedBlock(nn.Module):
-    """Maps (batch, before, n, n) to (batch, after, n, n), or to half the side where `after` is another width."""
+    """Maps (batch, before, n, n) to (batch, after, n, n), or to half the side if the number of channels changes."""
 
     def __init__(self, before: int, after: int):
         super().__init__()
@@ -59,7 +59,7 @@ class Backbone(nn.Module):
         return torch.cat(pooled, dim=1)
 
     def read(self, name: str) -> str:
-        """Load the weights of this name from the hub; returns the SHA-256 of their file. Raises WeightsError."""
+        """Load the named weights from the hub, and return the SHA-256 of their file. Raises WeightsError."""
         tensors, digest = pretrained.load(name)
         refusal = WeightsError(
             f"classifier.features: {name} is not a ResNet-18 with torchvision's parameter names; choose one"
@@ -80,7 +80,7 @@ class Backbone(nn.Module):
 
 
 def _folded(tensors: dict[str, torch.Tensor], path: str) -> tuple[torch.Tensor, torch.Tensor]:
-    """The weight and bias of a convolution of `Backbone`, from torchvision's tensors. Raises KeyError."""
+    """Fold torchvision's BatchNorm into the convolution at `path`, and return its weight and bias. Raises KeyError."""
     if path.startswith("stages."):
         _, stage, rest = path.split(".", 2)
         path = f"layer{int(stage) + 1}.{rest}"
@@ -95,8 +95,8 @@ class PretrainedNetwork(nn.Module):
     """Images (batch, 1 or 3, height, width) in [-1, 1] to logits (batch, classes). The head starts at zero.
 
     Attributes:
-        digest: of the pretrained weights; "" before `read`.
-        is_frozen: whether the backbone keeps them.
+        digest: the hash of the pretrained weights; "" before `read`.
+        is_frozen: whether the backbone keeps its pretrained weights.
         uses_cache: whether a frozen backbone's features come from `degan.models.feature_cache`, which cannot be traced.
     """
 
@@ -112,7 +112,7 @@ class PretrainedNetwork(nn.Module):
         self._cache = FeatureCache()
 
     def read(self, name: str) -> PretrainedNetwork:
-        """This network with the pretrained weights of a name on the hub. Raises WeightsError."""
+        """Load the named pretrained weights from the hub, and return this network. Raises WeightsError."""
         self.digest = self.backbone.read(name)
         return self
 
@@ -123,11 +123,11 @@ class PretrainedNetwork(nn.Module):
 
     @torch.no_grad()
     def pretrained_features(self, images: torch.Tensor) -> torch.Tensor:
-        """The backbone's features (batch, FEATURES), through the cache; only until the backbone changes."""
+        """Return the backbone's cached features (batch, FEATURES); valid only while the backbone is unchanged."""
         return self._cache.features_of(images, self.backbone)
 
     def with_head(self, weight: torch.Tensor, bias: torch.Tensor) -> PretrainedNetwork:
-        """A network with another head, which shares this one's backbone."""
+        """Return a copy with a different head, which shares this network's backbone."""
         other = copy.deepcopy(self, {id(self.backbone): self.backbone})
         other.head.load_state_dict({"weight": weight, "bias": bias})
         return other

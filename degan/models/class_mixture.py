@@ -20,8 +20,8 @@ class ClassMixture(nn.Module):
 
     Args:
         members: generators of one architecture.
-        weights: each member's share of all training samples.
-        classes: of conditional members; 0 for others.
+        weights: each member's fraction of all training samples.
+        classes: the number of classes of conditional members; 0 for unconditional members.
     """
 
     shares: torch.Tensor
@@ -31,7 +31,7 @@ class ClassMixture(nn.Module):
         self.latent = latent
         self.classes = classes
         self.members = nn.ModuleList(members)
-        # (classes, members): the share of all training samples that are of this class and at this member's site.
+        # (classes, members): the fraction of all training samples that are of this class and at this member's site.
         shares = torch.stack([class_shares(member, classes or 1) for member in members], dim=1)
         self.register_buffer("shares", shares * torch.tensor(weights, dtype=torch.float32))
 
@@ -56,7 +56,7 @@ class ClassMixture(nn.Module):
 
 
 def for_drawing(generator: nn.Module, latent: int) -> nn.Module:
-    """A generator or a mixture with its class statistics applied; the same object where it has none."""
+    """Return a generator or mixture with its class statistics applied; the same object if it has none."""
     if not isinstance(generator, ClassMixture):
         return calibrated(generator, latent)
     mixture = copy.deepcopy(generator)
@@ -65,6 +65,6 @@ def for_drawing(generator: nn.Module, latent: int) -> nn.Module:
 
 
 def drawn_classes(generator: nn.Module, classes: int) -> list[int]:
-    """The classes that a generator or a mixture has been trained on; all where it does not record them."""
+    """Return the classes that a generator or mixture was trained on; all classes if it does not record them."""
     shares = generator.shares.sum(dim=1) if isinstance(generator, ClassMixture) else class_shares(generator, classes)
     return [label for label, share in enumerate(shares.tolist()) if share > 0]

@@ -6,14 +6,14 @@ averaged over the sites do not put it back, and the samples of a class get the c
     track        in training, one more running statistic: `class_mix[c, d]`, how often class d is in a batch with c
     calibrated   for sampling: one pass per class over such a batch gives that class its statistics in every layer
 
-Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and their
-mean has those of none. So a generator that sees real images keeps a second statistic, the mean image of each class at
-low resolution (`track_means`), and `calibrated` shifts the samples of a class to it. It is a weighted sum of the sites'
-fixed means (`degan.training.class_means`), so nothing else follows from any number of its values.
+Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and the
+averaged weights match no site's. So a generator that sees real images keeps a second statistic, the mean image of each
+class at low resolution (`track_means`), and `calibrated` shifts the samples of a class to it. This statistic is a
+weighted sum of the sites' fixed means (`degan.training.class_means`), so observing it repeatedly reveals nothing more.
 
-Both are linear in the batches, so every mode that averages running statistics combines them correctly. The
+Both statistics are linear in the batches, so every mode that averages running statistics combines them correctly. The
 calibration needs no data and is deterministic: a checkpoint generates all classes, and the same samples, at every site.
-Its statistics belong to the exact weights that generate, also after a long round or for an EMA.
+Its statistics belong to the exact weights used for sampling, even after a long round or for an EMA.
 
 Source: Brock et al., BigGAN, ICLR 2019, for statistics that are computed after training ("standing statistics").
 """
@@ -37,7 +37,7 @@ MEAN_SIDE = 16
 MOMENTUM = 1e-3
 # Below this count of a class, half precision on the wire underflows its mean image.
 LEAST_COUNT = 1e-5
-# Samples in the pass that calibrates one class. With another number stored runs would generate different samples.
+# Samples in the pass that calibrates one class. Changing this would change the samples of existing runs.
 CALIBRATED_ON = 256
 
 
@@ -56,10 +56,10 @@ def track_means(generator: nn.Module, sample_shape: tuple[int, ...], classes: in
 
 @torch.no_grad()
 def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tensor, labels: torch.Tensor) -> None:
-    """Add a site's mean images, each with the share of its class in a batch. The batch's images must not enter.
+    """Add a site's mean images, weighted by their class frequencies in a batch. The batch's images must not be used.
 
     Args:
-        means: (classes, channels, height, width), as the buffer.
+        means: (classes, channels, height, width), like the buffer.
         is_known: whether a class has a mean, bool (classes,).
     """
     sums, counts = generator.get_buffer(SUMS), generator.get_buffer(COUNTS)
@@ -69,7 +69,7 @@ def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tens
 
 
 def _labels(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> torch.Tensor:
-    """The labels of a call of a conditional generator."""
+    """Return the labels in a call to a conditional generator."""
     given = dict(zip(("latents", "labels"), args, strict=False)) | kwargs
     labels: torch.Tensor | None = given.get("labels")
     if labels is None:
@@ -86,7 +86,7 @@ def _record(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
 
 
 def class_shares(generator: nn.Module, classes: int) -> torch.Tensor:
-    """Each class's share of the generator's training, (classes,); equal shares where nothing was recorded."""
+    """Return each class's fraction of the training samples, (classes,); uniform if nothing was recorded."""
     mix: torch.Tensor | None = getattr(generator, MIX, None)
     totals = torch.zeros(classes) if mix is None else mix.clamp(min=0).sum(dim=1).cpu()
     return totals / totals.sum() if totals.any() else torch.full((classes,), 1 / classes)
@@ -94,11 +94,11 @@ def class_shares(generator: nn.Module, classes: int) -> torch.Tensor:
 
 @torch.no_grad()
 def calibrated(generator: nn.Module, latent: int) -> nn.Module:
-    """A copy of a generator for sampling, in evaluation mode; the generator itself where it tracks no classes.
+    """Return a calibrated copy for sampling, in evaluation mode; the generator itself if it tracks no classes.
 
     Args:
-        generator: with its layers in the modes of training. One that its author keeps in evaluation mode has no batch
-            statistics in training either, and stays as it is.
+        generator: with its layers in their training modes. A layer that its author keeps in evaluation mode uses no
+            batch statistics in training either, and is not changed.
     """
     if not hasattr(generator, MIX):
         return generator
@@ -146,18 +146,18 @@ def _calibrate_means(network: nn.Module, latent: int) -> None:
 def _shift(network: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: torch.Tensor) -> torch.Tensor:
     shifts = network.get_buffer("class_image_shifts")[_labels(network, args, kwargs)]
     shifted = samples + F.interpolate(shifts, samples.shape[2:], mode="bilinear")
-    # A custom generator may have another range than [-1, 1]; the shift moves no value further outside it.
+    # A custom generator may have a range other than [-1, 1]; the shift moves no value further outside it.
     return shifted.clamp(samples.clamp(max=-1), samples.clamp(min=1))
 
 
 def _latents(latent: int) -> torch.Tensor:
-    """The latents of a calibration. Each is followed by its negative, which cancels most of the sampling error."""
+    """Return the calibration latents. Each is followed by its negative, which cancels most of the sampling error."""
     half = torch.randn(CALIBRATED_ON // 2, latent, generator=torch.Generator().manual_seed(0))
     return torch.stack([half, -half], dim=1).flatten(0, 1)
 
 
 def _batch_of(mix: torch.Tensor) -> tuple[int, ...]:
-    """The labels of a batch with these proportions of the classes."""
+    """Return the labels of a batch with these proportions of the classes."""
     quantiles = (torch.arange(CALIBRATED_ON) + 0.5) / CALIBRATED_ON
     return tuple(torch.searchsorted(mix.cumsum(0) / mix.sum(), quantiles).clamp(max=len(mix) - 1).tolist())
 
@@ -165,7 +165,7 @@ def _batch_of(mix: torch.Tensor) -> tuple[int, ...]:
 def _batch_statistics(
     network: nn.Module, norms: list[_BatchNorm], latent: int, labels: tuple[int, ...]
 ) -> list[torch.Tensor]:
-    """For each layer the mean and the variance, (2, channels), in a batch with these labels."""
+    """Return each layer's mean and variance, (2, channels), in a batch with these labels."""
     device = network.get_buffer(MIX).device
     for norm in norms:
         norm.reset_running_stats()

@@ -4,17 +4,18 @@ Only `matrix_factorisation` differs: cells of a table of ratings (batch, 2) -> s
 
 Layers are named and initialised in a fixed order, so the same seed gives the same weights.
 
-* `gn_lenet`: three 5 x 5 convolutions (32, 32, 64 maps), each with GroupNorm of two groups, ReLU and 2 x 2 pooling,
+* `gn_lenet`: three 5 x 5 convolutions (32, 32, 64 channels), each with GroupNorm of two groups, ReLU and 2 x 2 pooling,
   then one dense layer. Source: Hsieh et al., "The Non-IID Data Quagmire of Decentralized Machine Learning" (ICML 2020),
   whose GN-LeNet decentralizepy uses; departure: the dense layer's size follows from the samples.
-* `cnn`: two 5 x 5 convolutions (32 and 64 maps), each with ReLU and 2 x 2 pooling, then dense layers of 512 and of the
-  classes. Source: McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data" (AISTATS
-  2017), section 3; LEAF's network for FEMNIST, of which decentralizepy takes this size.
+* `cnn`: two 5 x 5 convolutions (32 and 64 channels), each with ReLU and 2 x 2 pooling, then dense layers with 512 units
+  and with one unit for each of the classes. Source: McMahan et al., "Communication-Efficient Learning of Deep Networks
+  from Decentralized Data" (AISTATS 2017), section 3; LEAF's network for FEMNIST, of which decentralizepy takes this
+  size.
 * `resnet`: a residual network for small images: a 3 x 3 convolution, three stages of `(depth - 2) / 6` blocks with
-  `width`, 2 and 4 times `width` maps, the mean over the image, one dense layer. Source: He et al., "Deep Residual
+  `width`, 2 and 4 times `width` channels, global average pooling, one dense layer. Source: He et al., "Deep Residual
   Learning for Image Recognition" (CVPR 2016), section 4.2; departures: a strided 1 x 1 convolution where a block
   changes its shape, and `norm: group` (Wu and He, "Group Normalization", ECCV 2018), which keeps no statistics of a
-  worker's own data. Depths 10, 18 and 34 are their networks of four stages, whose shortcuts are normalised too, behind
+  worker's own data. Depths 10, 18 and 34 are their networks of four stages, whose shortcuts are normalised too, after
   the same 3 x 3 convolution.
 * `pretrained`: see `degan.models.backbone`.
 * `mlp`: two dense layers with ReLU between them; also for points.
@@ -55,7 +56,7 @@ from degan.settings.schema.models import (
 )
 
 GROUPS = 2
-# The largest number of groups; fewer where this does not divide the number of maps.
+# The maximum number of GroupNorm groups; fewer if this does not divide the number of channels.
 RESNET_GROUPS = 8
 # The blocks in each of the four stages, by depth; the other depths have three equal stages.
 FOUR_STAGES = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
@@ -100,7 +101,7 @@ class CnnNetwork(nn.Module):
 
 
 class Block(nn.Module):
-    """Two 3 x 3 convolutions beside a shortcut: (batch, before, n, n) to (batch, after, n / stride, n / stride)."""
+    """Two 3 x 3 convolutions with a shortcut: (batch, before, n, n) to (batch, after, n / stride, n / stride)."""
 
     normed = (("first", "first_norm"), ("second", "second_norm"))
 
@@ -197,10 +198,10 @@ def _norm(name: str, maps: int) -> nn.Module:
 
 
 def fused(network: nn.Module) -> nn.Module:
-    """A copy of a network in evaluation mode with the same outputs, but faster and channels-last.
+    """Return a faster, channels-last copy of a network in evaluation mode, with the same outputs.
 
-    Each BatchNorm layer becomes a part of the convolution before it, in a `Sequential` and where a module names the two
-    in `normed`. (`torch.fx` would find all of them, but no other thread may call a network meanwhile.)
+    Each BatchNorm layer is folded into the preceding convolution, if both are in a `Sequential` or a module lists them
+    in `normed`. (`torch.fx` would find all such pairs, but no other thread may call a network while it traces.)
     """
     found = copy.deepcopy(network)
     for module in list(found.modules()):
@@ -215,20 +216,20 @@ def fused(network: nn.Module) -> nn.Module:
 
 
 def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, is_empty: bool = False) -> nn.Module:
-    """A fresh classifier, float32, in training mode, on the CPU; convolutions and dense layers start uniform.
+    """Create a classifier in training mode, on the CPU; convolutions and dense layers are initialised uniformly.
 
-    Weights come from torch's global generator: seed it with `torch.manual_seed` before the call.
+    Weights are float32, and come from torch's global generator: seed it with `torch.manual_seed` before the call.
 
     Args:
         settings: the classifier block of an experiment; its tag picks the network.
         sample_shape: (channels, height, width), whatever `settings.image_size` is, because a custom dataset has its own
             size; (values,) for points (`mlp` and `logistic`); (users, films) for ratings (`matrix_factorisation`).
         classes: number of classes, at least 2.
-        is_empty: the caller loads every tensor, so no pretrained weights are read.
+        is_empty: whether the caller loads every tensor, so no pretrained weights are read.
 
     Raises:
         SettingsError: the classifier does not support samples of this shape, or there is only one class.
-        UsageError: a custom network fails, or returns another shape.
+        UsageError: a custom network fails, or returns the wrong shape.
         WeightsError: the pretrained weights are not available.
     """
     name = str(settings.__struct_config__.tag)
@@ -274,7 +275,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
 
 
 def _network(settings: AnyClassifier, shape: tuple[int, ...], classes: int) -> nn.Module:
-    """The network of the settings, with torch's default initialisation."""
+    """Create the network that the settings specify, with torch's default initialisation."""
     match settings:
         case GnLenet():
             return GnLenetNetwork(shape, classes)

@@ -1,4 +1,4 @@
-"""Colour differences are small compared with brightness differences, but often distinguish two classes."""
+"""Amplifies colour differences, which are small compared with brightness but often distinguish two classes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ CHROMA_GAIN = 4.0
 
 
 def with_strong_chroma(images: torch.Tensor) -> torch.Tensor:
-    """Images (batch, channels, height, width) with each pixel's distance from grey enlarged; a linear map.
+    """Amplify each pixel's distance from grey in images (batch, channels, height, width). This is a linear map.
 
-    A loss or a discriminator that sees them weighs an error of hue about as much as one of brightness.
+    A loss or a discriminator that sees the result weighs hue errors about as much as brightness errors.
     """
     if images.shape[1] != 3:
         return images

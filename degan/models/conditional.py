@@ -33,7 +33,7 @@ ENCODINGS = "numbers", "one_hot", "maps", "column"
 
 
 def encoded(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Tensor) -> torch.Tensor:
-    """Labels, int64 (batch,), in one of `ENCODINGS`."""
+    """Encode labels, int64 (batch,), in one of `ENCODINGS`."""
     if encoding == "numbers":
         return labels
     if encoding == "column":
@@ -45,12 +45,12 @@ def encoded(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Ten
 
 
 def in_turn(count: int, classes: int, device: torch.device) -> torch.Tensor:
-    """Round-robin labels for unlabelled samples: int64 (count,)."""
+    """Return round-robin labels for unlabelled samples: int64 (count,)."""
     return torch.arange(count, device=device) % classes
 
 
 def in_turns_of(batch: int, count: int, classes: Sequence[int]) -> torch.Tensor:
-    """Round-robin labels from these classes, restarting with each batch: int64 (count,)."""
+    """Return round-robin labels from these classes, restarting with each batch: int64 (count,)."""
     return torch.tensor(classes)[torch.arange(count) % batch % len(classes)]
 
 
@@ -62,19 +62,19 @@ def called(network: Callable[..., torch.Tensor], inputs: torch.Tensor, labels: t
 def in_passes(
     network: Callable[..., torch.Tensor], latents: torch.Tensor, labels: torch.Tensor | None, size: int
 ) -> torch.Tensor:
-    """A generator's samples, at most `size` in a pass; a conditional generator needs the labels."""
+    """Run a generator on at most `size` latents per forward pass; a conditional generator needs the labels."""
     label_batches = itertools.repeat(None) if labels is None else labels.split(size)
     return torch.cat([called(network, some, of) for some, of in zip(latents.split(size), label_batches, strict=False)])
 
 
 class ClassLatents(nn.Module):
-    """A learned linear map of the latents for each class, the identity at the start.
+    """A learned linear map of the latents for each class, initialised to the identity.
 
     The latents of `degan.training.encoder` are whitened class by class. This map can undo that, so that the rest of the
     generator is one decoder for all classes and sites.
     """
 
-    # Under Adam a factor on the weights is one on their learning rate. Few sites update the rows of a class.
+    # Under Adam, scaling the weights scales their learning rate. Few sites update the rows of each class.
     GAIN = 30.0
 
     def __init__(self, latent: int, classes: int) -> None:
@@ -104,7 +104,7 @@ class ConditionalGenerator(nn.Module):
         self.class_latents: ClassLatents | None = None
 
     def become_decoder(self) -> None:
-        """Add what the latents of `degan.training.encoder` need; it is initialised to the identity."""
+        """Add the per-class latent map that `degan.training.encoder` needs, initialised to the identity."""
         self.class_latents = ClassLatents(self.latent, self.classes)
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:

@@ -1,4 +1,4 @@
-"""Custom networks, tried on two samples before anything starts."""
+"""Builds the user's networks, and tries them on two samples before training starts."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ MARGIN = 0.25
 
 
 def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
-    """The pair for samples of any shape, conditional unless `classes` is 0; it keeps its author's initialisation.
+    """Build the user's generator and discriminator with their own initialisation; conditional unless `classes` is 0.
 
     A network that takes labels is returned in its wrapper from `degan.models.conditional`; `pair_of` wraps the others.
 
     Raises:
-        UsageError: a network fails, or returns another shape.
+        UsageError: a network fails, or returns the wrong shape.
     """
     generator, discriminator = (_network(name, "model.name") for name in ("generator", "discriminator"))
     lightning.check("generator", generator)
@@ -81,7 +81,7 @@ def _discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: i
 
 
 def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes: int, error: UsageError) -> InputForm:
-    """The form of a network's inputs after the plain call has failed. Raises `error` if no other form helps."""
+    """Find a network's input format after the plain call has failed. Raises `error` if no format works."""
     second = input_forms.second_parameter(network)
     needs_labels = second is not None and second.default is second.empty
     if second is not None and needs_labels and not classes:
@@ -97,7 +97,7 @@ def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes:
 
 
 def _is_script(name: str, network: nn.Module) -> bool:
-    """Whether a generator is TorchScript, which takes no hook."""
+    """Whether a generator is TorchScript, which does not support hooks."""
     return name == "generator" and isinstance(network, torch.jit.ScriptModule)
 
 
@@ -113,7 +113,7 @@ def _without_labels(name: str, network: nn.Module, classes: int) -> nn.Module:
 
 
 def _for_all_classes(name: str, network: nn.Module, shape: tuple[int, ...]) -> nn.Module:
-    """Try a conditional network on the highest label. Raises UsageError: it was built for fewer classes."""
+    """Try a conditional network on the highest label. Raises UsageError if it was built for fewer classes."""
     classes = int(vars(network)["classes"])
     with evaluating(network), torch.no_grad():
         device = device_of(network)
@@ -123,7 +123,7 @@ def _for_all_classes(name: str, network: nn.Module, shape: tuple[int, ...]) -> n
 
 
 def build_classifier(sample_shape: tuple[int, ...], classes: int) -> nn.Module:
-    """The classifier for samples of any shape. Raises as `build`."""
+    """Build the user's classifier for samples of any shape. Raises like `build`."""
     network = _network("classifier", "classifier.name")
     hint = "one logit for each class" + (
         "; for other outputs, call it model" if user_code.optional("loss") is not None else ""
@@ -151,7 +151,7 @@ def _takes_only_integers(network: nn.Module, samples: torch.Tensor) -> bool:
 
 
 def _as_integers(network: nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-    """Every sample of a classifier is float32, which holds a token ID exactly. Raises UsageError."""
+    """Cast a classifier's float32 samples, which hold token IDs exactly, to int64. Raises UsageError."""
     samples, *others = inputs
     if samples.is_floating_point() and (samples != samples.round()).any():
         raise UsageError("your classifier takes integers, but the samples have fractional values; give them as int64")
@@ -161,13 +161,13 @@ def _as_integers(network: nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[
 def trial_samples(
     network: nn.Module, count: int, sample_shape: tuple[int, ...], random: torch.Generator | None = None
 ) -> torch.Tensor:
-    """Random samples for any classifier; the tokens 0 and 1 for one that takes integers."""
+    """Return random inputs for any classifier; the tokens 0 and 1 if it takes integers."""
     samples = torch.randn(count, *sample_shape, generator=random)
     return (samples > 0).long() if _as_integers in network._forward_pre_hooks.values() else samples
 
 
 def build_model(name: str) -> nn.Module:
-    """The network of a task, as the user wrote it; only its loss knows how to call it. Raises UsageError."""
+    """Build a custom task's network, unmodified; only its loss knows how to call it. Raises UsageError."""
     network = _network(name, "classifier.name")
     if not any(parameter.requires_grad for parameter in network.parameters()):
         raise UsageError(f"your {name} has no parameter to train")
@@ -204,7 +204,7 @@ def _network(name: str, key: str) -> nn.Module:
 
 
 def _check_devices(name: str, network: nn.Module) -> None:
-    """Refuse a network that a worker cannot move to its one device as a whole. Raises UsageError."""
+    """Refuse a network that a worker cannot move to a single device as a whole. Raises UsageError."""
     if torch.get_default_device().type != "cpu":
         raise UsageError("your code calls torch.set_default_device; remove that, and set device in the experiment")
     parameters = list(network.parameters())

@@ -19,7 +19,7 @@ from degan.settings.schema.models import Dcgan
 
 
 def _widths(settings: Dcgan) -> list[int]:
-    """Numbers of channels at 4 x 4, 8 x 8, ... up to half the image size, where the number is `settings.width`."""
+    """Return the channel counts at 4 x 4, 8 x 8, ... up to half the image size, which has `settings.width`."""
     halvings = settings.image_size.bit_length() - 4  # 32 -> 2, 64 -> 3
     return [settings.width * 2**level for level in range(halvings, -1, -1)]
 
@@ -73,7 +73,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: Dcgan, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images of `sample_shape` (channels, size, size)."""
+    """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(settings, sample_shape[0])
     for network in pair:
         start_normal(network)

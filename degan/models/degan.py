@@ -73,7 +73,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: Degan, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images of `sample_shape` (channels, 28, 28)."""
+    """Create the generator and discriminator for images of `sample_shape` (channels, 28, 28)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(sample_shape[0])
     for network in pair:
         start_normal(network)

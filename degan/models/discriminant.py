@@ -1,11 +1,12 @@
-"""A linear discriminant from sums that add up over sites.
+"""Linear discriminant analysis from sufficient statistics, which can be summed over sites.
 
-The sums of some samples are one float64 vector: the count of each class, the sum of each class's features, and the
-upper triangle of the second moment of all features. The classes share one covariance, which is shrunk towards a
-multiple of the identity.
+The statistics ("sums") of a set of samples are one float64 vector: the count of each class, the sum of each class's
+features, and the upper triangle of the second moment of all features. The classes share one covariance, which is shrunk
+towards a multiple of the identity.
 
-Invariant: the head of the sum of the sites' vectors is scikit-learn's `LinearDiscriminantAnalysis(solver="lsqr",
-shrinkage=s)` of the pooled features, up to a term that all logits of a sample have in common.
+Invariant: the head computed from the sum of the sites' vectors is scikit-learn's
+`LinearDiscriminantAnalysis(solver="lsqr", shrinkage=s)` of the pooled features, up to a term that all logits of a
+sample have in common.
 
 Source: Friedman, "Regularized Discriminant Analysis" (JASA 1989), for the shrinkage.
 """
@@ -18,17 +19,17 @@ import numpy as np
 
 # How far the logit of a class without samples is below the mean of the others.
 ABSENT = 100.0
-# A variance within the classes below this share of the features' mean square is rounding.
+# A within-class variance below this fraction of the features' mean square is rounding error.
 ROUNDING = 1e-12
 
 
 def size_of(classes: int, features: int) -> int:
-    """The number of values of the sums."""
+    """Return the length of the statistics vector."""
     return classes * (1 + features) + features * (features + 1) // 2
 
 
 def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, features: int) -> np.ndarray:
-    """The sums of batches of features (n, features) and labels (n,)."""
+    """Compute the statistics vector from batches of features (n, features) and labels (n,)."""
     counts, totals, moment = np.zeros(classes), np.zeros((classes, features)), np.zeros((features, features))
     for rows, labels in batches:
         # In float32 the covariance would vanish against the square of the mean.
@@ -40,7 +41,7 @@ def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, feat
 
 
 def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> tuple[np.ndarray, np.ndarray]:
-    """The weight (classes, features) and the bias (classes,), float64. A class without samples is never predicted."""
+    """Return float64 weight (classes, features) and bias (classes,). A class without samples is never predicted."""
     counts, totals, triangle = np.split(sums, [classes, classes * (1 + features)])
     is_held = counts > 0
     counts, totals = counts[is_held], totals.reshape(classes, features)[is_held]
@@ -55,10 +56,10 @@ def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> 
     if variance > ROUNDING * square:
         covariance = (1 - shrinkage) * covariance + shrinkage * variance * np.eye(features)
     else:
-        # With one sample of each class the nearest one decides.
+        # With one sample per class, fall back to the nearest class mean.
         covariance = (priors @ np.square(means - centre).mean(axis=1) or 1.0) * np.eye(features)
 
-    # Centred, so that the logits have no large common part for float32 to round.
+    # Centred, so that the logits have no large common offset for float32 to round.
     held_weight = np.linalg.solve(covariance, (means - centre).T).T
     held_bias = np.log(priors) - (held_weight * (means + centre)).sum(axis=1) / 2
     # The weights' mean is zero, so the largest logit of any sample is at least the biases' mean.

@@ -1,4 +1,4 @@
-"""The activation at the end of a custom network, where the losses expect logits.
+"""Detects and corrects the final activation (the "ending") of a custom network, since the losses expect logits.
 
 Tutorials end a discriminator with a sigmoid and a classifier with a softmax. degan's losses apply their own, so such a
 network would train, badly and without an error. One pass under a trace of torch's functions finds the last activation.
@@ -13,7 +13,7 @@ network would train, badly and without an error. One pass under a trace of torch
 
 Both corrections are forward hooks, so checkpoints keep their names, and `remove_corrections` restores the network.
 
-A custom loss gets the outputs as they are. Its graph shows whether it takes probabilities for logits.
+A custom loss gets the outputs as they are. Its graph shows whether it mistakes probabilities for logits.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PASSING = frozenset(
     | {"getitem", "select", "contiguous", "clone", "to", "float", "type_as", "dropout"}
     | {"double", "half", "type", "cpu", "cuda", "mean", "avg_pool2d", "adaptive_avg_pool2d"}
 )
-# By the name of an activation, its lowest value.
+# The lowest value of each activation, by name.
 LOWEST = {
     **dict.fromkeys(("sigmoid", "hardsigmoid", "softmax", "relu", "relu6", "softplus"), 0.0),
     **dict.fromkeys(("tanh", "hardtanh", "softsign", "elu"), -1.0),
@@ -46,7 +46,7 @@ DIVISIONS, SUMS = ("rdiv", "rtruediv", "reciprocal"), ("add", "radd")
 # With a constant, these leave a bounded value bounded.
 ADJUSTING = frozenset({*SUMS, "sub", "rsub", "neg", "clamp", "clip", "clamp_min", "clamp_max"})
 QUOTIENTS = "div", "truediv"
-# By a loss's node in the graph of autograd: its name, what it expects, and the nodes that do not give that.
+# For a loss's autograd node: the loss's name, the input that it expects, and the nodes that give a wrong input.
 MISMATCHES = {
     "LogSoftmax": ("cross entropy", "logits", ("Softmax", "Sigmoid")),
     "BinaryCrossEntropyWithLogits": ("binary cross entropy with logits", "logits", ("Sigmoid", "Softmax")),
@@ -66,8 +66,8 @@ class Ending(NamedTuple):
 
     Attributes:
         name: a key of `LOWEST`; "" for none.
-        layer: the path of the layer of `BYPASSED` that computes it and nothing else; None where there is none.
-        bounded_by: without a name, what still bounds the outputs, as in `sigmoid(x).clamp(0.01, 0.99)`.
+        layer: the path of the layer of `BYPASSED` that computes it and nothing else; None if there is none.
+        bounded_by: if `name` is empty, what still bounds the outputs, as in `sigmoid(x).clamp(0.01, 0.99)`.
     """
 
     name: str = ""
@@ -100,7 +100,7 @@ class _Trace(TorchFunctionMode):
         return result
 
     def back_from(self, tensor: torch.Tensor) -> Iterator[_Call]:
-        """The calls that produced a tensor, the last one first."""
+        """Yield the calls that produced a tensor, the last one first."""
         for call in reversed(self.calls):
             if call.result is tensor:
                 yield call
@@ -108,7 +108,7 @@ class _Trace(TorchFunctionMode):
 
 
 def traced(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
-    """Call a network; returns its output and its last activation. Raises whatever the network raises."""
+    """Call a network, and return its output and its last activation. Raises whatever the network raises."""
     if isinstance(network, torch.jit.ScriptModule):
         return network(samples), _ending_of_script(network)
 
@@ -128,7 +128,7 @@ def traced(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
 
 
 def _bound(calls: list[_Call]) -> str:
-    """The activation before the last operations with constants, unless these widen its range; "" for none."""
+    """Return the activation before any final operations with constants, unless they widen its range; else ""."""
     names = [call.name for call in itertools.dropwhile(_only_adjusts, calls)]
     match names:
         case [quotient, "exp", *_] if quotient in QUOTIENTS:
@@ -147,7 +147,7 @@ def _only_adjusts(call: _Call) -> bool:
 
 
 def mismatch_in(loss: torch.Tensor) -> str:
-    """A warning if one of torch's losses, within the graph of this one, gets the wrong kind of input; else ""."""
+    """Return a warning if a torch loss in this tensor's autograd graph gets the wrong kind of input; else ""."""
     seen = set()
     waiting = [loss.grad_fn]
     while waiting:
@@ -184,7 +184,7 @@ def _ending_of_script(network: torch.jit.ScriptModule) -> Ending:
 
 
 def _activation(names: list[str]) -> str:
-    """The activation that these functions compute, the last one first; "" for none."""
+    """Return the activation that these functions (listed last first) compute; "" for none."""
     match names:
         case [division, addition, "exp", *_] if division in DIVISIONS and addition in SUMS:
             return "sigmoid"
@@ -198,12 +198,12 @@ def _activation(names: list[str]) -> str:
 
 
 def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch.Tensor, ending: Ending) -> str:
-    """Make a `discriminator` or a `classifier` return logits if possible; returns a warning, or "".
+    """Make a `discriminator` or a `classifier` return logits if possible, and return a warning, or "".
 
     Args:
         outputs, ending: the result of `traced` for these samples, in evaluation mode.
     """
-    # TorchScript takes no hooks.
+    # TorchScript does not support hooks.
     is_script = isinstance(network, torch.jit.ScriptModule)
     is_normalised = role == "classifier" and _is_normalised(outputs)
     if ending == Ending() or (role == "classifier" and ending.name == "log_softmax" and _is_normalised(outputs.exp())):
@@ -230,7 +230,7 @@ def _is_normalised(outputs: torch.Tensor) -> bool:
 
 
 def _ending_in_training(network: nn.Module, samples: torch.Tensor) -> Ending | None:
-    """The ending in training mode, found on a copy because such a pass changes buffers; None if that fails."""
+    """Find the last activation in training mode, on a copy since the pass changes buffers; None if that fails."""
     try:
         with torch.random.fork_rng(devices=[]), torch.no_grad():
             twin = copy.deepcopy(network)
@@ -255,7 +255,7 @@ def _log(network: nn.Module, inputs: tuple[torch.Tensor, ...], probabilities: to
 
 @contextlib.contextmanager
 def without_corrections(network: nn.Module) -> Iterator[None]:
-    """A context in which the corrections are removed."""
+    """Temporarily remove the hooks that `correct` added."""
     hooks = [(layer._forward_hooks, dict(layer._forward_hooks)) for layer in network.modules() if layer._forward_hooks]
     remove_corrections(network)
     try:
@@ -267,7 +267,7 @@ def without_corrections(network: nn.Module) -> Iterator[None]:
 
 
 def remove_corrections(network: nn.Module) -> nn.Module:
-    """The network as its author wrote it, without the hooks of `correct`."""
+    """Remove the hooks that `correct` added, and return the network."""
     for layer in network.modules():
         for key in [key for key, hook in layer._forward_hooks.items() if hook in (_bypass, _logit, _log)]:
             del layer._forward_hooks[key]

@@ -1,7 +1,7 @@
-"""Contexts that use a network and then restore it.
+"""Context managers that restore a network's state after use.
 
-The training mode is each module's own, and so is `requires_grad`: an author may keep a BatchNorm layer in `eval()` and
-freeze a part, while the rest trains.
+The training mode and `requires_grad` are restored per module and per tensor: an author may keep a BatchNorm layer in
+`eval()` and freeze some layers, while the rest trains.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
-# A larger frozen base is not copied for an evaluation.
+# Frozen parameters beyond this total size are not backed up during an evaluation.
 _MOST_FROZEN_BYTES = 2**29
 _BUILT_ON = "_degan_built_on"
 
 
 def device_of(network: nn.Module) -> torch.device:
-    """The device of a network's inputs: that of its first parameter."""
+    """Return the device of a network's first parameter, where its inputs belong."""
     first = next(network.parameters(), None)
     return torch.device("cpu") if first is None else first.device
 
 
 def to_cpu(network: nn.Module) -> nn.Module:
-    """The network on the CPU; its previous device is recorded for `where_built`."""
+    """Move the network to the CPU, and record its previous device for `where_built`."""
     if (device := device_of(network)).type != "cpu":
         vars(network)[_BUILT_ON] = device
     return network.cpu()
@@ -33,7 +33,7 @@ def to_cpu(network: nn.Module) -> nn.Module:
 
 @contextlib.contextmanager
 def where_built(network: nn.Module) -> Iterator[torch.device]:
-    """The network on the device that its author has put it on, where it may have tensors that `to` does not move."""
+    """Temporarily move the network to its original device, where it may have tensors that `to` does not move."""
     before = device_of(network)
     try:
         yield device_of(network.to(vars(network).get(_BUILT_ON, before)))
@@ -43,14 +43,14 @@ def where_built(network: nn.Module) -> Iterator[torch.device]:
 
 @contextlib.contextmanager
 def evaluating(network: nn.Module) -> Iterator[nn.Module]:
-    """The network in evaluation mode; its modes are restored afterwards."""
+    """Put the network in evaluation mode, and restore its modes afterwards."""
     with restored(network):
         yield network.eval()
 
 
 @contextlib.contextmanager
 def restored(network: nn.Module) -> Iterator[None]:
-    """Restore the modes, types and devices of modules and tensors afterwards; new values persist."""
+    """Restore the modes, dtypes and devices of modules and tensors afterwards; new values persist."""
     modes = {module: module.training for module in network.modules()}
     tensors = {name: (one.data, one.requires_grad) for name, one in _tensors(network)}
     try:
@@ -73,7 +73,7 @@ def restored(network: nn.Module) -> Iterator[None]:
 
 @contextlib.contextmanager
 def unchanged(network: nn.Module) -> Iterator[None]:
-    """As `restored`, and also restore the values of parameters and buffers."""
+    """Like `restored`, but also restore the values of parameters and buffers."""
     frozen_bytes = sum(one.nbytes for one in network.parameters() if not one.requires_grad)
     copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MOST_FROZEN_BYTES]
     values = [(one, one.data, one.detach().clone()) for one in (*copied, *network.buffers())]

@@ -1,4 +1,4 @@
-"""The features of a frozen backbone in the cache folder, a file for each batch.
+"""Caches a frozen backbone's features on disk, in one file per batch.
 
 So a batch is computed once on a machine: for all its workers, for every head, and for later commands. A file is named
 after the weights, the kind of device and the pixels. Without a usable cache folder the features are computed each time.
@@ -22,14 +22,14 @@ from degan.utils.cache import cache_folder
 from degan.utils.locks import NoLocksError, acquire
 
 FOLDER, KEY = "features", "features"
-# How long a worker waits for another one that computes the same batch, before it does so itself.
+# How long a worker waits for another worker that is computing the same batch, before it computes the batch itself.
 LOCK_TIMEOUT_S = 120.0
 # The number of images whose features stay in memory: about 300 MB for a ResNet-18.
 MOST_REMEMBERED = 2**16
 
 
 class FeatureCache:
-    """The features of one backbone, whose weights must not change once used. Copies of a network share one."""
+    """The feature cache of one backbone, whose weights must not change once used. Copies of a network share it."""
 
     def __init__(self) -> None:
         self._digest = ""
@@ -39,7 +39,7 @@ class FeatureCache:
         return self
 
     def features_of(self, images: torch.Tensor, backbone: nn.Module) -> torch.Tensor:
-        """As `backbone(images)`."""
+        """Return `backbone(images)`, from the cache if possible."""
         keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.cpu().numpy()]
         if keys and all(key in self._rows for key in keys):
             return torch.stack([self._rows[key] for key in keys]).to(images.device)

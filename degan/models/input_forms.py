@@ -1,9 +1,9 @@
-"""How a custom generator or discriminator takes its inputs, found by trial where the plain call fails.
+"""Finds the input format of a custom generator or discriminator by trial, if the plain call fails.
 
 | input | forms |
 | --- | --- |
 | latents | (batch, latent) or (batch, latent, 1, 1), of the size that the first layers suggest |
-| labels | those of `degan.models.conditional.ENCODINGS`, where `forward` has a second parameter |
+| labels | one of `degan.models.conditional.ENCODINGS`, if `forward` has a second parameter |
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class InputForm(NamedTuple):
 
 
 def second_parameter(network: nn.Module) -> inspect.Parameter | None:
-    """The second positional parameter of `forward`, if it has one."""
+    """Return the second positional parameter of `forward`, if it has one."""
     try:
         parameters = inspect.signature(network.forward).parameters.values()
     except (TypeError, ValueError):
@@ -43,7 +43,7 @@ def second_parameter(network: nn.Module) -> inspect.Parameter | None:
 
 
 def find(network: nn.Module, shapes: Sequence[tuple[int, ...]], classes: int) -> InputForm | None:
-    """The first form with which a network runs and keeps the batch size; `classes` is 0 without labels."""
+    """Return the first format with which a network runs and keeps the batch size; `classes` is 0 without labels."""
     encodings = [None, *(ENCODINGS if classes and second_parameter(network) else ())]
     forms = itertools.starmap(InputForm, itertools.product(shapes, encodings))
     return next((form for form in forms if _runs(network, form, classes)), None)
@@ -61,7 +61,7 @@ def _runs(network: nn.Module, form: InputForm, classes: int) -> bool:
 
 
 def latent_shapes(generator: nn.Module, latent: int, classes: int) -> list[tuple[int, ...]]:
-    """The shapes that one latent vector may have, those of size `latent` first."""
+    """Return the candidate shapes of one latent vector, with size `latent` first."""
     embedded = [layer.embedding_dim for layer in generator.modules() if isinstance(layer, nn.Embedding)]
     widths = list(itertools.islice(_input_widths(generator), FIRST_LAYERS))
     # A layer may take the latents together with the labels.
@@ -90,5 +90,5 @@ def _with_image_axes(generator: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any
 
 
 def latent_of(generator: nn.Module, setting: int) -> int:
-    """The size of a generator's latents: `setting`, unless a custom generator in it has another."""
+    """Return the size of a generator's latents: `setting`, unless a custom generator in it has a different size."""
     return next((vars(layer)[LATENT] for layer in generator.modules() if LATENT in vars(layer)), setting)

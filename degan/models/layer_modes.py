@@ -2,7 +2,7 @@
 
 A layer that its author keeps in `eval()` stays there. But degan itself returns networks in evaluation mode, and such
 a network would train again with frozen BatchNorm and without dropout. So each layer remembers its mode for training, in
-an attribute that survives copies, and gets it back when it becomes a part of another run's network.
+an attribute that survives copies, and gets it back when it becomes part of another run's network.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def remember(network: nn.Module) -> None:
 
 
 def hand_out(network: nn.Module) -> None:
-    """Mark a network that degan has put into evaluation mode; the layers of a built-in one all train."""
+    """Mark a network that degan has put into evaluation mode. The layers of a built-in network all train."""
     for layer in network.modules():
         vars(layer).setdefault(TRAINS, True)
 
@@ -29,7 +29,7 @@ def hand_out(network: nn.Module) -> None:
 def restore(network: nn.Module) -> None:
     """Restore the training modes of each submodule that comes from an earlier run.
 
-    A part stays as it is if the user has called `train()` on it since, or has frozen all of its parameters.
+    A submodule is not changed if the user has called `train()` on it since, or has frozen all of its parameters.
     """
     if TRAINS not in vars(network):
         for child in network.children():

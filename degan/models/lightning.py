@@ -6,12 +6,12 @@ Frozen: it serves the code that uses it, and gets no new features. `degan.lightn
 | --- | --- |
 | `training_step` | the loss; None skips the batch |
 | `validation_step`, else `test_step` | the metrics: what it logs, else what it returns |
-| `on_validation_epoch_end`, `on_test_epoch_end` | more metrics, in a module that has objects of torchmetrics |
+| `on_validation_epoch_end`, `on_test_epoch_end` | more metrics, in a module that has torchmetrics objects |
 | `configure_optimizers` | the optimiser and its schedulers |
 
-The user's functions `loss`, `metrics` and `optimiser` take precedence over these methods. Each part of the module that
-is left out gets a warning: when the network is built, or in the trial of the loss before the first step. A `model` that
-needs more than this is refused. A `classifier` has a built-in task, and trains on that with a warning.
+The user's functions `loss`, `metrics` and `optimiser` take precedence over these methods. Each method of the module
+that is ignored gets a warning: when the network is built, or in the trial of the loss before the first step. A `model`
+that needs more than this is refused. A `classifier` has a built-in task, and trains on that with a warning.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ HOOKS = frozenset(
     | {f"{part}_dataloader" for part in ("train", "val", "test")}
     | {f"{part}_{unit}_end" for part in ("training", "validation", "test") for unit in ("step", "epoch")}
 )
-# What a module has without a `Trainer`.
+# The values of a module's attributes without a `Trainer`.
 CONSTANTS = {"current_epoch": "0", "global_step": "0", "logger": "None"}
-# The attribute of a classifier whose methods cannot be used.
+# The attribute that marks a classifier whose Lightning methods cannot be used.
 PLAIN = "_degan_plain"
 
 Function = Callable[..., Any]
 
 
 class SkippedBatchError(UsageError):
-    """`training_step` has returned None. Training skips the batch; where a loss is needed, it is an error."""
+    """`training_step` has returned None. Training skips the batch; if a loss is needed, it is an error."""
 
 
 class TimedScheduler(NamedTuple):
-    """A scheduler that steps once in `frequency` epochs, or in as many steps of the optimiser."""
+    """A scheduler that steps once every `frequency` epochs or optimiser steps."""
 
     scheduler: LRScheduler
     is_by_epoch: bool
@@ -68,7 +68,7 @@ class ConfiguredOptimiser(NamedTuple):
 
 
 def functions(network: nn.Module) -> tuple[Function | None, Function | None, Function | None]:
-    """The loss, the metrics and the optimiser of a module; None for each that it does not define."""
+    """Return a module's loss, metrics and optimiser functions; None for each that it does not define."""
     methods = _methods(network)
     if TRAINING not in methods or PLAIN in vars(network):
         return None, None, None
@@ -81,14 +81,14 @@ def functions(network: nn.Module) -> tuple[Function | None, Function | None, Fun
 
 
 def _epoch_end(network: nn.Module, methods: Mapping[str, Function]) -> str:
-    """The name of the hook that computes the module's objects of torchmetrics; "" without such objects."""
+    """Return the name of the hook that computes the module's torchmetrics objects; "" if it has none."""
     if not any(hasattr(one, "update") and hasattr(one, "compute") for one in network.modules() if one is not network):
         return ""
     return "on_validation_epoch_end" if VALIDATION in methods else "on_test_epoch_end"
 
 
 def _methods(network: nn.Module) -> dict[str, Function]:
-    """The methods that the user's classes define."""
+    """Return the methods that the user's classes define."""
     classes = [one for one in reversed(type(network).__mro__) if one.__module__.partition(".")[0] not in LIBRARIES]
     return {name: one for owner in classes for name, one in vars(owner).items() if inspect.isfunction(one)}
 
@@ -98,7 +98,7 @@ def check(role: str, network: nn.Module, batch: Any = None) -> None:
 
     Args:
         role: the name of the user's function that has made the network.
-        batch: for a trial of `training_step`, where its form is known.
+        batch: a batch on which to try `training_step`, if the batch format is known.
 
     Raises:
         UsageError: a `model` cannot be trained by its methods.
@@ -161,7 +161,7 @@ def _reads_index(step: Function) -> bool:
 
 
 def _stepping(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[Any, dict[str, Any]]]:
-    """A step as a function of model and batch, which gives the step's result and the values that it has logged."""
+    """Wrap a step method as a function of model and batch, which returns the step's result and its logged values."""
     parameters = list(inspect.signature(method).parameters.values())[2:]
     takes_index = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_KEYWORD
     indices = itertools.count()
@@ -175,7 +175,7 @@ def _stepping(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[A
 
 @contextlib.contextmanager
 def _logged(model: nn.Module) -> Iterator[dict[str, Any]]:
-    """A context that collects the values of `self.log` and `self.log_dict`."""
+    """Within this context, collect the values of `self.log` and `self.log_dict`."""
     logged: dict[str, Any] = {}
 
     def log(name: str, value: Any, *_: Any, **__: Any) -> None:
@@ -224,7 +224,7 @@ def _loss(method: Function) -> Function:
 
 
 def _metrics(name: str, method: Function, epoch_end: Function | None) -> Function:
-    """A call is one validation epoch of one batch, so every value is that of all cases of the batch."""
+    """Wrap a validation step as `metrics`. Each call is a one-batch validation epoch, so values cover the batch."""
     step = _stepping(name, method)
 
     def metrics(model: nn.Module, batch: Any) -> Any:
@@ -284,7 +284,7 @@ def _optimiser(method: Function) -> Function:
 
 
 def _leaves(value: Any, options: Mapping[str, Any]) -> Iterator[tuple[Any, Mapping[str, Any]]]:
-    """The values in nested lists and dicts, each with the dict whose `scheduler` it is."""
+    """Yield the values in nested lists and dicts, each with the dict whose `scheduler` it is."""
     if isinstance(value, Mapping):
         for key, one in value.items():
             yield from _leaves(one, value if key == "scheduler" else {})

@@ -1,4 +1,4 @@
-"""FeGAN's LSGAN: a dense layer, two up-sampling convolutions; four strided convolutions against it.
+"""FeGAN's LSGAN: a generator of a dense layer and two up-sampling convolutions; a strided discriminator.
 
 Follows the released code of Guirguis et al., "FeGAN: Scaling Distributed GANs" (Middleware 2020),
 which takes these networks from PyTorch-GAN. For one channel of 32 x 32 pixels they have 1,049,729 and
@@ -65,7 +65,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: Lsgan, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images of `sample_shape` (channels, size, size)."""
+    """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(settings, sample_shape[0])
     for network in pair:
         _start(network)
@@ -73,7 +73,7 @@ def build(settings: Lsgan, sample_shape: tuple[int, ...]) -> tuple[Generator, Di
 
 
 def _start(network: nn.Module) -> None:
-    """As released: convolutions N(0, 0.02), BatchNorm N(1, 0.02); dense layers and biases as in torch."""
+    """Initialise as released: convolutions N(0, 0.02), BatchNorm N(1, 0.02); dense layers and biases as in torch."""
     for layer in network.modules():
         if isinstance(layer, (nn.Linear, nn.Conv2d)):
             start_uniform(layer)

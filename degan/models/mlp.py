@@ -59,7 +59,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: Mlp, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images (channels, size, size) or points (2,)."""
+    """Create the generator and discriminator for images (channels, size, size) or points (2,)."""
     pair = Generator(settings, sample_shape), Discriminator(settings, sample_shape)
     for network in pair:
         for layer in network.modules():

@@ -23,7 +23,8 @@ from degan.utils.cache import cache_folder, locked
 log = logging.getLogger(__name__)
 
 DINOV2 = "facebook/dinov2-small"
-# Commits of the hub's repositories. Other names follow their main branch, and the workers compare the digests.
+# The pinned commits of the hub's repositories. Other names follow their main branch, and the workers compare the
+# digests.
 REVISIONS = {
     RESNET: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
     DINOV2: "ed25f3a31f01632728cabb09d1542f84ab7b0056",
@@ -39,7 +40,7 @@ MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 def needed_by(settings: Experiment) -> list[str]:
-    """The names of the weights that an experiment needs."""
+    """Return the names of the weights that an experiment needs."""
     network = settings.model or settings.classifier
     names = (
         [network.features] if isinstance(network, Projected | Pretrained | PrivateClassifier | PrivateGenerator) else []
@@ -48,7 +49,7 @@ def needed_by(settings: Experiment) -> list[str]:
 
 
 def fetch(name: str) -> Path:
-    """The file of some weights. Raises WeightsError: it is not cached and cannot be downloaded intact; CacheError."""
+    """Return the cached weights file, downloading it if needed. Raises WeightsError if that fails, or CacheError."""
     path = cache_folder(FOLDER) / f"{name.replace('/', '--')}.safetensors"
     if not path.exists():
         with locked(path.with_suffix(".lock"), LOCK_TIMEOUT_S, f"fetching {name}"):
@@ -58,7 +59,7 @@ def fetch(name: str) -> Path:
 
 
 def _download(name: str, folder: Path) -> bytes:
-    """The checked content of the weights' file. Raises WeightsError."""
+    """Download a weights file, and return its verified content. Raises WeightsError."""
     log.info("starting: fetching the weights %s (once)", name)
     # The hub's client keeps a cache of its own, in which a damaged copy would stay.
     for is_forced in (False, True):
@@ -87,7 +88,7 @@ def _from_hub(name: str, folder: Path, is_forced: bool) -> bytes:
 
 
 def load(name: str) -> tuple[dict[str, torch.Tensor], str]:
-    """The tensors by name, and the SHA-256 of their file. Raises as `fetch`; WeightsError: the file is damaged."""
+    """Return the tensors by name, and their file's SHA-256. Raises like `fetch`, or WeightsError if it is damaged."""
     path = fetch(name)
     checked = _checked(name, path.read_bytes())
     if checked is None:
@@ -97,7 +98,7 @@ def load(name: str) -> tuple[dict[str, torch.Tensor], str]:
 
 
 def _checked(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] | None:
-    """The tensors and the digest of a file; None if its digest is wrong or it is not a safetensors file."""
+    """Return the tensors and the digest of a file; None if its digest is wrong or it is not a safetensors file."""
     digest = hashlib.sha256(content).hexdigest()
     if digest != DIGESTS.get(name, digest):
         return None
@@ -113,6 +114,6 @@ def _on_device_of(images: torch.Tensor, values: Sequence[float]) -> torch.Tensor
 
 
 def normalised(images: torch.Tensor) -> torch.Tensor:
-    """Images (batch, 1 or 3, height, width) in [-1, 1] normalised for a pretrained network, with three channels."""
+    """Normalise images (batch, 1 or 3, height, width) in [-1, 1] for a pretrained network, giving three channels."""
     mean, std = (_on_device_of(images, values).view(1, 3, 1, 1) for values in (MEAN, STD))
     return (images + (1 - 2 * mean)) / (2 * std)

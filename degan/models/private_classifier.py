@@ -1,4 +1,4 @@
-"""The network of the private classifier: a dense layer on the directions of frozen features from their centre."""
+"""The network of the private classifier: a linear layer on frozen features that are centred and L2-normalised."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from degan.models.backbone import WIDTHS, Backbone
 # The noise grows with the number of features, and the last stage adds more noise than information.
 STAGES = 3
 FEATURES = sum(WIDTHS[:STAGES])
-# In training the bias is the weight of a further feature with this value.
+# During training, the bias is treated as the weight of an extra, constant feature with this value.
 CONSTANT = 0.1
 
 
@@ -24,10 +24,10 @@ class PrivateNetwork(nn.Module):
         features: the name of the pretrained weights on the hub; None if all tensors will be loaded from a file.
 
     Attributes:
-        digest: of those weights.
+        digest: the hash of the pretrained weights.
 
     Raises:
-        WeightsError: they cannot be read.
+        WeightsError: the pretrained weights cannot be read.
     """
 
     def __init__(self, classes: int, features: str | None):
@@ -41,7 +41,7 @@ class PrivateNetwork(nn.Module):
         nn.init.zeros_(self.head.bias)
 
     def features(self, images: torch.Tensor) -> torch.Tensor:
-        """(batch, FEATURES), each of norm 1, to which all stages contribute equally."""
+        """Return unit-norm features (batch, FEATURES), to which all stages contribute equally."""
         stages = self.backbone(images).split(list(WIDTHS[:STAGES]), dim=1)
         return torch.cat([F.normalize(stage) for stage in stages], dim=1) / math.sqrt(STAGES)
 

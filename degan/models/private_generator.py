@@ -1,4 +1,4 @@
-"""The network of the private generator: a Gaussian for each class samples a shape, and three layers sharpen it."""
+"""The private generator's network: a Gaussian for each class samples a coarse image, and three layers sharpen it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAPS = 12
 
 
 class Basis:
-    """Low cosine frequencies, weighted so that the higher ones get a part of the clipping norm. It depends on no data.
+    """A low-frequency cosine basis that depends on no data, weighted so higher frequencies get some clipping norm.
 
     Attributes:
         size: the number of coefficients.
@@ -50,17 +50,17 @@ class Basis:
         self.moves = [(order[kept], down**rows * across**columns) for order in orders for down, across in signs]
 
     def mean(self, codes: np.ndarray) -> np.ndarray:
-        """Codes (n, size), averaged over the symmetries."""
+        """Average coefficient vectors (n, size) over the symmetries."""
         return np.asarray(np.mean([codes[:, order] * sign for order, sign in self.moves], axis=0))
 
     def moment(self, matrix: np.ndarray) -> np.ndarray:
-        """A second moment (size, size), symmetric and averaged over the symmetries."""
+        """Symmetrise a second moment (size, size), and average it over the symmetries."""
         moved = np.mean([matrix[np.ix_(order, order)] * np.outer(sign, sign) for order, sign in self.moves], axis=0)
         return np.asarray((moved + moved.T) / 2)
 
 
 class Refiner(nn.Module):
-    """Adds edges and grain to shapes (batch, channels, SIDE, SIDE). It is initialised to the identity."""
+    """Adds edges and grain to coarse images (batch, channels, SIDE, SIDE). It is initialised to the identity."""
 
     def __init__(self, channels: int, classes: int):
         super().__init__()
@@ -82,7 +82,7 @@ class Generator(nn.Module):
     """Latents (batch, latent), and a class for each, int64 (batch,), to images (batch, channels, SIDE, SIDE).
 
     Attributes:
-        means, roots: of each class's Gaussian; a root times its transpose is the covariance.
+        means, roots: the parameters of each class's Gaussian; a root times its transpose is the covariance.
     """
 
     decoder: torch.Tensor
@@ -100,7 +100,7 @@ class Generator(nn.Module):
         self.register_buffer("decoder", torch.from_numpy(basis.decoder).float(), persistent=False)
 
     def shapes(self, latents: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Samples of the Gaussians, for latents (batch, size)."""
+        """Draw coarse images from the class Gaussians, for latents (batch, size)."""
         of_class = F.one_hot(labels, self.classes).to(latents.dtype)
         codes = (torch.einsum("kij,nj->nki", self.roots, latents) + self.means) * of_class[:, :, None]
         pixels: torch.Tensor = codes.sum(dim=1) @ self.decoder
@@ -115,10 +115,10 @@ class Generator(nn.Module):
 
 
 def build(sample_shape: tuple[int, ...], classes: int) -> tuple[nn.Module, nn.Module]:
-    """The generator, and a one-weight placeholder for the discriminator, which is never trained.
+    """Create the generator, and a one-weight placeholder for the discriminator, which is never trained.
 
     Raises:
-        SettingsError: it cannot make samples of this shape.
+        SettingsError: the generator cannot make samples of this shape.
     """
     if sample_shape[0] not in COLOURS or tuple(sample_shape[1:]) != (SIDE, SIDE):
         raise SettingsError(

@@ -25,22 +25,23 @@ from degan.settings.schema.models import Projected
 
 # The generator's channels at 4, 8, ... 256 pixels, as multiples of `width`.
 WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5
-# The doublings between a gate's source and its maps.
+# The number of upsampling steps between a gate's source and the feature maps that it gates.
 SKIPPED = 3
 # The side of the maps at which a head gives its logits.
 PATCHES = 4
-# The pixel head: the side at which it sees an image, its maps after each halving, and its largest random shift.
+# The pixel head: its input resolution, its channels after each halving, and its largest random shift.
 PIXEL_SIDE = 32
 PIXEL_WIDTHS = (24, 48, 64)
 PIXEL_SHIFT = 2
-# A factor on a class's first maps and on its directions in the pixel head, and so on their learning rate.
+# Scales each class's initial feature maps and its pixel-head embedding, and thus their learning rate.
 ROW_GAIN = 3.0
 
 
 class Norm(nn.Module):
     """BatchNorm, a gain and a bias for each class of a conditional pair, and the activation.
 
-    The class does not enter with the latents: there it crowds them out, and each class collapses to one image.
+    The class is not added to the latents, because there it would dominate them, and each class would collapse to one
+    image.
 
     Args:
         class_gain: a factor on the gains and biases of the classes, and so under Adam on their learning rate.
@@ -96,10 +97,10 @@ class Generator(nn.Module):
                 norm.make_conditional(classes)
 
     def become_decoder(self) -> None:
-        """Fit the generator to the latents of `degan.training.encoder`.
+        """Adapt the generator to the latents of `degan.training.encoder`.
 
-        A class gets its own first maps only here: without the reconstruction loss it collapses to one image on them.
-        The gates are removed, because they recolour a whole image by its content.
+        A class gets its own initial feature maps only here: without the reconstruction loss they make it collapse to
+        one image. The gates are removed, because they recolour a whole image by its content.
         """
         self.gates = nn.ModuleList()
         self.class_latents = ClassLatents(self.latent, self.classes)
@@ -123,9 +124,10 @@ class Generator(nn.Module):
         return torch.tanh(self.last(levels[-1])).contiguous()
 
     def _enlarged(self, convolution: nn.Module, maps: torch.Tensor) -> torch.Tensor:
-        """A 3 x 3 convolution of the maps at twice their size."""
+        """Upsample the feature maps by 2, and apply a 3 x 3 convolution."""
         if self.class_maps is None:
-            # The fused form rounds differently, and stored runs without the reconstruction loss keep their samples.
+            # The fused form rounds differently, and existing runs without the reconstruction loss must keep their
+            # samples.
             enlarged: torch.Tensor = convolution(F.interpolate(maps, scale_factor=2.0))
             return enlarged
         # The same as one transposed 4 x 4 convolution, in 4/9 of the multiplications.
@@ -145,7 +147,7 @@ class Head(nn.Module):
             for place, stride in enumerate(strides)
         )
         self.last = spectral_norm(nn.Conv2d(width, 1, 3))
-        # A learned direction of each class, as in `degan.models.conditional`.
+        # A learned embedding of each class, as in `degan.models.conditional`.
         self.directions: nn.Parameter | None = None
 
     def forward(self, maps: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
@@ -162,8 +164,8 @@ class Head(nn.Module):
 class PixelHead(nn.Module):
     """Images to one logit each, (batch, 1), from their pixels.
 
-    The frozen features hardly see colour, and their heads hardly enforce the label. Here each class has a direction for
-    every patch, so this head judges the colour and layout of a class.
+    The frozen features hardly see colour, and their heads hardly enforce the label. Here each class has an embedding
+    for every patch, so this head judges the colour and layout of a class.
     """
 
     def __init__(self, channels: int) -> None:
@@ -191,7 +193,7 @@ class PixelHead(nn.Module):
 
 
 def _shifted_and_mirrored(images: torch.Tensor) -> torch.Tensor:
-    """One random shift and mirroring for the batch, from torch's global generator; it slows overfitting."""
+    """Apply one random shift and flip to the batch, from torch's global generator; this slows overfitting."""
     top, left = torch.randint(2 * PIXEL_SHIFT + 1, (2,)).tolist()
     shifted = F.pad(images, (PIXEL_SHIFT,) * 4, "reflect")[:, :, top : top + PIXEL_SIDE, left : left + PIXEL_SIDE]
     return shifted.flip(3) if torch.rand(()) < 0.5 else shifted
@@ -218,10 +220,10 @@ class Discriminator(nn.Module):
             self.pixel.directions = nn.Parameter(torch.zeros(classes, self.pixel.features))
 
     def features(self, images: torch.Tensor, are_cached: bool = False) -> torch.Tensor:
-        """The heads' inputs for some images, (batch, values). No trained weight enters, so one pass serves a step.
+        """Return the heads' inputs (batch, values). They depend on no trained weight, so one pass per step suffices.
 
         Args:
-            are_cached: for real images that recur.
+            are_cached: whether to cache the features, for real images that recur.
         """
         frozen = self.projection.of_reals(images) if are_cached else self.projection(images)
         if self.pixel is None:
@@ -246,7 +248,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: Projected, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images of `sample_shape` (channels, size, size)."""
+    """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     generator = Generator(settings, sample_shape[0])
     start_normal(generator)
     return generator, Discriminator(settings, sample_shape[0])

@@ -3,8 +3,8 @@
 The stem and two stages give the maps of three scales. Fixed random 1 x 1 convolutions mix their channels, and each
 scale gets the coarser ones added, so that a head cannot focus on a few features and ignore the others.
 
-Invariant: this is not a module, so it is in no vector, message or checkpoint. The weights are read at the first
-use, so a stored generator opens without them.
+Invariant: this is not a module, so its weights are in no exchanged vector, message or checkpoint. The weights are read
+at the first use, so a stored generator loads without them.
 
 Source: Sauer et al., "Projected GANs Converge Faster", NeurIPS 2021. Departures, for speed on CPUs: a ResNet-18 and not
 an EfficientNet, three scales and not four, images at their own size, no 3 x 3 convolutions in the mixing.
@@ -22,7 +22,7 @@ from torch.nn.utils.fusion import fuse_conv_bn_weights
 from degan.errors import WeightsError
 from degan.models import pretrained
 
-# Maps of the stem and of the two stages, and of each scale after the mixing.
+# The channels of the stem and of the two stages, and of each scale after the mixing.
 STAGES = (64, 64, 128)
 MAPS = 64
 # The residual blocks of the stages, with their strides.
@@ -35,11 +35,11 @@ class Projection:
     """Images to features. The mixing is drawn from torch's global generator, like the initial weights of a network.
 
     Args:
-        name: of the weights on the hub.
-        image_size: of the images.
+        name: the name of the weights on the hub.
+        image_size: the side of the images, in pixels.
 
     Attributes:
-        sides: of the maps of each scale, the finest first.
+        sides: the side of the feature maps at each scale, the finest first.
     """
 
     def __init__(self, name: str, image_size: int):
@@ -51,7 +51,7 @@ class Projection:
 
     @functools.cached_property
     def digest(self) -> str:
-        """The SHA-256 of the weights, which are read for it. Raises WeightsError."""
+        """The SHA-256 of the weights; the first access loads them. Raises WeightsError."""
         tensors, digest = pretrained.load(self._name)
         norms = {"conv1": "bn1", "layer2.0.downsample.0": "layer2.0.downsample.1"}
         norms |= {f"{block}.conv{n}": f"{block}.bn{n}" for stage in BLOCKS for block in stage for n in (1, 2)}
@@ -76,7 +76,7 @@ class Projection:
         )
 
     def __call__(self, images: torch.Tensor) -> torch.Tensor:
-        """The features of images (batch, channels, size, size) as (batch, values); see `maps`."""
+        """Return the features of images (batch, channels, size, size) as (batch, values); see `maps`."""
         if self.digest and self._mixing[0].device != images.device:
             self._mixing = [mixing.to(images.device) for mixing in self._mixing]
             self._layers = {name: [one.to(images.device) for one in layer] for name, layer in self._layers.items()}
@@ -100,7 +100,7 @@ class Projection:
         return F.conv2d(maps, weight, bias, stride, weight.shape[-1] // 2)
 
     def maps(self, features: torch.Tensor) -> list[torch.Tensor]:
-        """Features (batch, values) as the maps of each scale, (batch, MAPS, side, side)."""
+        """Unpack features (batch, values) into the feature maps of each scale, (batch, MAPS, side, side)."""
         parts = features.split([MAPS * side**2 for side in self.sides], dim=1)
         return [
             part.reshape(-1, side, side, MAPS).contiguous().permute(0, 3, 1, 2)
@@ -109,14 +109,14 @@ class Projection:
 
     @torch.no_grad()
     def of_reals(self, images: torch.Tensor) -> torch.Tensor:
-        """As a call, but cached, for images that recur."""
+        """Like `__call__`, but cached, for images that recur."""
         if not images.is_cpu:
             # An accelerator recomputes them faster than the host could fetch and hash the images.
             return self(images)
         keys = [xxhash.xxh3_128_digest(image.tobytes()) for image in images.numpy()]
         if all(key in self._kept for key in keys):
             return torch.stack([self._kept[key] for key in keys])
-        # The whole batch: with another size a convolution may round differently, and a resumed run would differ.
+        # Compute the whole batch: at another size a convolution may round differently, and a resumed run would differ.
         features = self(images)
         for key, row in zip(keys, features, strict=True):
             if key not in self._kept and len(self._kept) * row.nbytes < KEPT_BYTES:

@@ -3,9 +3,9 @@
 Follows Miyato et al., "Spectral Normalization for Generative Adversarial Networks" (ICLR 2018, arXiv:1802.05957),
 appendix B, tables 4 to 6. With `regularisation.spectral_norm: true` the discriminator is theirs.
 
-For 32 x 32 pixels every layer has `width` maps (there 256 in the generator, 128 in the discriminator). For larger
-images `width` is the number of maps at the full size (there 64), and layers of smaller maps have up to 16 times as
-many.
+For 32 x 32 pixels every layer has `width` channels (in the paper, 256 in the generator and 128 in the discriminator).
+For larger images `width` is the number of channels at full resolution (64 in the paper), and layers at lower
+resolutions have up to 16 times as many.
 
 Departure: 64 x 64 pixels are not in the paper; the rule is that of 128 x 128.
 """
@@ -23,7 +23,7 @@ START = 4
 
 
 def _widths(settings: ResnetGan) -> list[int]:
-    """Numbers of channels at 4 x 4, 8 x 8, ... up to the full size."""
+    """Return the channel counts at 4 x 4, 8 x 8, ... up to the full size."""
     doublings = (settings.image_size // START).bit_length() - 1
     if settings.image_size == 32:
         return [settings.width] * (doublings + 1)
@@ -102,7 +102,7 @@ class Discriminator(nn.Module):
 
 
 def build(settings: ResnetGan, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
-    """The pair for images of `sample_shape` (channels, size, size)."""
+    """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(settings, sample_shape[0])
     for network in pair:
         start_xavier(network)

@@ -11,7 +11,7 @@ from degan.utils import memory
 
 # The networks for smaller images fit on any host.
 LARGE = 3 * 256 * 256
-# A worker holds for each weight at least the weight, its gradient and two moments, in float32.
+# A worker holds for each weight at least the weight, its gradient and two optimiser moments, in float32.
 WEIGHT_BYTES = 16
 
 

@@ -8,16 +8,16 @@ from torch import nn
 
 from degan.errors import UsageError
 
-# A variance below this share of the mean square is rounding error of the float64 sums: the feature is constant.
+# A variance below this fraction of the mean square is rounding error of the float64 sums: the feature is constant.
 ROUNDING = 1e-14
 
 
 class Standardise(nn.Module):
     """`(inputs - mean) / deviation`, with the statistics of all sites' training data.
 
-    degan computes them before the first step, unless the layer has some already, as with `init_from`. They are frozen
-    parameters, so every model file has them. As in scikit-learn's `StandardScaler`, NaN is left out of the statistics
-    and stays NaN, and a constant feature has the deviation 1.
+    degan computes them before the first step, unless the layer already has statistics, as with `init_from`. They are
+    frozen parameters, so every model file has them. As in scikit-learn's `StandardScaler`, NaN is left out of the
+    statistics and stays NaN, and a constant feature has the deviation 1.
 
     Args:
         features: the size of the inputs' dimension `dim`; the statistics are taken over all other dimensions.
@@ -67,7 +67,7 @@ class Standardise(nn.Module):
             )
 
     def sums_of(self, inputs: torch.Tensor) -> np.ndarray:
-        """The count, the sum and the sum of squares of each feature, float64 (3, features). Raises UsageError."""
+        """Return each feature's count, sum and sum of squares, float64 (3, features). Raises UsageError."""
         self._check(inputs)
         columns = inputs.detach().cpu().double().movedim(self.dim, 0).reshape(self.features, -1)
         if columns.isinf().any():
@@ -79,7 +79,7 @@ class Standardise(nn.Module):
 
     @torch.no_grad()
     def take(self, sums: np.ndarray) -> None:
-        """Set the statistics from the sum of some `sums_of`."""
+        """Set the statistics from the results of `sums_of`, summed over batches and sites."""
         count, total, squares = sums
         mean, square = total / np.maximum(count, 1), squares / np.maximum(count, 1)
         variance = square - mean**2

@@ -28,7 +28,7 @@ def start_normal(module: nn.Module, std: float = 0.02) -> None:
 def start_uniform(layer: nn.Linear | nn.Conv2d) -> None:
     """Draw weights and biases of one layer from U(-a, a) with a = 1 / sqrt(fan-in).
 
-    Source: torch's default for these layers, which released code uses where it sets no weights. The formula
+    Source: torch's default for these layers, which released code uses if it does not initialise them. The formula
     is written out, so the weights do not depend on the release of torch.
     """
     bound = 1.0 / math.sqrt(layer.weight[0].numel())

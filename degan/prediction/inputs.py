@@ -49,7 +49,7 @@ class Parameters(NamedTuple):
 
 
 class _InputFile(NamedTuple):
-    """A file; `image` is None for one of arrays."""
+    """A file; `image` is None for an .npz or .npy file."""
 
     name: str
     path: Path
@@ -61,13 +61,13 @@ NamedSamples = Iterator[tuple[str, Any]]
 
 
 class Inputs:
-    """The samples of some paths for one model.
+    """Reads the samples at the given paths for one model.
 
     Attributes:
         failed: by name, why a file or a sample has no prediction.
         remarks, left_out: as in `Preprocessor`.
-        notes: sentences about the inputs as a whole.
-        done: the share that has been read, from 0 to 1.
+        notes: messages about the inputs as a whole.
+        done: the fraction of the inputs that has been read, from 0 to 1.
     """
 
     def __init__(self, described: Description, parameters: Callable[[], Parameters]) -> None:
@@ -81,7 +81,7 @@ class Inputs:
 
     @property
     def has_scaled(self) -> bool:
-        """Whether a range of the model has been applied."""
+        """Whether one of the model's value ranges has been used to scale an input."""
         return self._preprocessor.has_scaled
 
     @contextlib.contextmanager
@@ -90,7 +90,7 @@ class Inputs:
             yield
         except MemoryError:
             self.failed[name] = "it does not fit into memory"
-        except Exception as error:  # The readers raise many kinds.
+        except Exception as error:  # The readers raise many exception types.
             is_ours = isinstance(error, UsageError)
             reason = str(error).partition("\n")[0] if is_ours else f"it cannot be read ({why_unreadable(error)})"
             self.failed[name] = reason.removeprefix("data.root has ")
@@ -103,7 +103,7 @@ class Inputs:
     # --- files ----------------------------------------------------------------------------------
 
     def of_paths(self, paths: Sequence[Path], out: Path | None) -> NamedSamples:
-        """The samples of files and of whole folders, except `out`. Raises DataError: there is no such file."""
+        """Yield the samples of files and folders, except `out`. Raises DataError if no usable file is found."""
         listed = [one for path in paths for one in self._listed(path, has_prefix=len(paths) > 1)]
         written = None if out is None else out.resolve()
         listed = [one for one in listed if one.image is not None or one.path.resolve() != written]
@@ -168,7 +168,7 @@ class Inputs:
     # --- arrays ---------------------------------------------------------------------------------
 
     def of_memory(self, arrays: Mapping[str, np.ndarray]) -> NamedSamples:
-        """The samples of arrays by key, as if they were those of a file."""
+        """Yield the samples of in-memory arrays by key, as if they came from a file."""
         with self._trying("array"):
             yield from self._of_arrays("array", {key: _InMemory(key, one) for key, one in arrays.items()}, 1.0)
 
@@ -208,7 +208,7 @@ class Inputs:
     # --- the user's dataset ---------------------------------------------------------------------
 
     def of_dataset(self, make: user_code.DatasetFactory, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
-        """The samples of all parts that `dataset(root)` gives for each path. Raises UsageError: it fails."""
+        """Yield the samples of all splits that `dataset(root)` returns for each path. Raises UsageError if it fails."""
         for path in paths:
             name = str(path) if has_prefix else path.resolve().name
             try:
@@ -222,7 +222,7 @@ class Inputs:
                     yield of_item, self._item(parts[part], number, of_item)
 
     def _parts(self, make: user_code.DatasetFactory, root: str) -> dict[str, Any]:
-        """The parts that have samples. Labels are not read, because new data may have none."""
+        """Return the non-empty splits. Labels are not read, because new data may have none."""
         unpack = functools.partial(forms.datasets_of, column=NONE) if self._described.sample_shape else raw.datasets_of
         made = make(root, PARTS)
         if len(made) == 1 and isinstance(made[0], Mapping) and set(made[0]) <= set(forms.TESTS):
@@ -234,7 +234,7 @@ class Inputs:
         filled = {str(part): one for part, one in parts.items() if one is not None and len(one)}
         if not filled:
             raise DataError("your dataset finds no samples there")
-        # New data has no parts, so a function may return it for each.
+        # New data has no splits, so a function may return the same data for every split.
         distinct: dict[str, Any] = {}
         for part, dataset in filled.items():
             if not any(_are_equal(dataset, other) for other in distinct.values()):
@@ -262,7 +262,7 @@ class _InMemory:
 
 
 def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
-    """The arrays with the keys of images, or else the only one that can hold samples. Raises DataError."""
+    """Return the arrays with image keys, or else the only array that can hold samples. Raises DataError."""
     named = [array for key, array in arrays.items() if kind_of_key(key) == "images"]
     others = [one for key, one in arrays.items() if len(one.shape) >= least_axes and kind_of_key(key) is None]
     chosen = named or (list(arrays.values()) if len(arrays) == 1 else others)

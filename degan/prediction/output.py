@@ -6,7 +6,7 @@
 | .npz of a classifier | `files`, `predictions`, `probabilities`, `class_names` |
 | .npz of any other model | `files`, `outputs`, and `outputs_KEY` for further tensors |
 
-Where the outputs of the samples differ in shape, the .npz file has `outputs/0`, `outputs/1` and so on.
+If the outputs of the samples differ in shape, the .npz file has `outputs/0`, `outputs/1` and so on.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ COLUMNS = ("file", "prediction")
 _MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)(?:uary|ruary|ch|il|e|y|ust|t|tember|ober|ember)?"
 # A spreadsheet shows these as they are written.
 _INTEGER = re.compile("0|-?[1-9][0-9]{0,10}")
-# It takes these for a formula, a number, a time, a date, a boolean or an error. The apostrophe marks the others.
+# Text that a spreadsheet reads as a formula, number, time, date, boolean or error, or that starts with an apostrophe.
 _NO_TEXT = re.compile(
     r"\s*(?:[=+\-@'\uff1d\uff0b\uff0d\uff20].*|#(?:N/A|\w+[!?]|DIV/0!)|true|false"
     rf"|[($€£.,]*\d[\d\s.,:/%$€£)-]*(?:e[-+]?\d+|[ap]m)?|(?=.*\d)[\d\s./-]*{_MONTH}[\d\s.,/-]*)\s*",
@@ -43,13 +43,13 @@ Batches = Iterable[tuple[Sequence[str], Answers]]
 
 
 def as_text(name: str) -> str:
-    """A name as a cell that a spreadsheet keeps as it is; where it would not, with an apostrophe in front."""
+    """Format a name as a cell, with a leading apostrophe if a spreadsheet would otherwise reinterpret it."""
     name = name if name.isprintable() else shown(name)
     return f"'{name}" if _NO_TEXT.fullmatch(name) and not _INTEGER.fullmatch(name) else name
 
 
 def _quoted(cell: str) -> str:
-    """Also for a spreadsheet that splits at semicolons."""
+    """Quote a CSV cell if necessary, including for spreadsheets that split at semicolons."""
     return '"' + cell.replace('"', '""') + '"' if re.search(r'[",;]|^\s|\s$', cell) else cell
 
 
@@ -63,7 +63,7 @@ def is_other_table(file: Path) -> bool:
 
 
 def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
-    """Raises OSError."""
+    """Write a classifier's predictions as CSV. Raises OSError."""
     cells = [_quoted(as_text(name)) for name in classes]
     titles = [f"'{cell}" if cell in COLUMNS else cell for cell in cells]
     with open(file, "w", encoding="utf-8", newline="") as table:
@@ -75,7 +75,7 @@ def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
 
 
 def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
-    """The length of an array comes before its values, so these are spooled to a file beside `file`. Raises OSError."""
+    """Write an .npz file. Values are spooled beside it first, since a header needs their count. Raises OSError."""
     names: list[str] = []
     labels: list[int] = []
     with contextlib.ExitStack() as stack:
@@ -96,13 +96,13 @@ def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
                 with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
                     npy.write_array(member, np.array(values, dtype=str), allow_pickle=False)
             for key, spool in spools.items():
-                # The first axis of another output may have been as long as some batches by chance.
+                # Skip an output whose first axis matched the batch size only in some batches, by chance.
                 if spool.rows == len(names):
                     spool.write(archive, key)
 
 
 class _Spool:
-    """The batches of one array, in a file."""
+    """Buffers the batches of one array in a temporary file."""
 
     def __init__(self, stream: IO[bytes]) -> None:
         self.rows = 0

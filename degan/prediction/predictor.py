@@ -39,7 +39,7 @@ PROBABILITIES = "probabilities"
 _BATCH_SIZE = 64
 _NEEDS_LABELS = "your loss passes the labels to the model, but new images have none; call it yourself: degan.load(RUN)"
 
-# By name, arrays with one row for each sample.
+# Arrays by name, each with one row per sample.
 Answers = dict[str, np.ndarray]
 
 
@@ -56,7 +56,7 @@ class Predictor:
 
     @classmethod
     def load(cls, path: Path, worker: int | None, model: Name | None, device_name: str | None) -> Predictor:
-        """The model of a run folder or of an export. Raises UsageError: there is none, or it predicts nothing."""
+        """Load the model of a run folder or an export. Raises UsageError if there is none, or if it cannot predict."""
         if device_name is not None and not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", device_name):
             raise UsageError(f"--device {device_name}: expected auto, cpu, or an accelerator such as cuda or cuda:1")
         device = for_command(device_name, "auto" if model_file.is_file(path) else settings_of(path).device)
@@ -86,13 +86,13 @@ class Predictor:
         return cls(described, network, device)
 
     def use_window(self, window: tuple[float, float]) -> None:
-        """Scale all values of more than 8 bits by this range, whatever the training did."""
+        """Scale all values of more than 8 bits by this range, overriding the range used in training."""
         steps = self.described.preprocessing.with_window(window)
         self.described = msgspec.structs.replace(self.described, preprocessing=steps)
 
     @property
     def batch_size(self) -> int:
-        """A custom network gets no more samples at once than in its training."""
+        """The inference batch size; for a custom network, its training batch size."""
         shape = self.described.sample_shape
         is_custom = isinstance(self._settings.classifier, AnyOwn) or not shape
         return (
@@ -102,7 +102,7 @@ class Predictor:
         )
 
     def parameters(self) -> Parameters:
-        """The inputs of a custom model."""
+        """Return the input names of a custom model."""
         if isinstance(self._network, OnnxNetwork):
             return Parameters(tuple(one.name for one in self.described.inputs))
         named = self._named_parameters()
@@ -116,7 +116,7 @@ class Predictor:
     @device_memory.explained("predicting", "add --device cpu")
     @torch.no_grad()
     def answers(self, samples: Sequence[Any]) -> Answers:
-        """A classifier's `probabilities`, or any other model's `named_outputs`. Raises UsageError."""
+        """Return a classifier's `probabilities`, or any other model's `named_outputs`. Raises UsageError."""
         described = self.described
         if isinstance(samples[0], Arguments):
             outputs = self._of_arguments({name: torch.stack([one[name] for one in samples]) for name in samples[0]})
@@ -155,7 +155,7 @@ class Predictor:
         return user_code.call("model", lambda: self._network(*arguments, **named))
 
     def _of_batch(self, samples: Sequence[Any]) -> Any:
-        """The outputs of a custom model, whose loss builds its inputs from a batch."""
+        """Run a custom model, whose loss builds its inputs from a batch."""
         if isinstance(self._network, OnnxNetwork):
             places = [one.of_batch for one in self.described.inputs]
             tensors = tensors_of(self._batch(samples, label=0))[: 1 if self.described.sample_shape else None]
@@ -182,7 +182,7 @@ class Predictor:
         return observed(step, self._network, self._batch(samples, label))
 
     def _batch(self, samples: Sequence[Any], label: int) -> Any:
-        """The samples as a loss gets them in training; those of degan's own readers all with one label."""
+        """Collate samples as a loss gets them in training. Samples that degan read itself all get the label `label`."""
         labels = torch.full((len(samples),), label)
         is_raw = not self.described.sample_shape
         nothing = np.zeros(0, np.int64)

@@ -36,12 +36,12 @@ LINE_S = 10.0
 
 @dataclass(frozen=True)
 class Request:
-    """What the user asks for.
+    """A prediction request.
 
     Attributes:
         model: a run folder or an export.
         inputs: files and folders; or arrays by their keys.
-        out: None keeps the predictions in memory.
+        out: the output file; None keeps the predictions in memory.
         as_samples: whether degan reads the files itself, although the user's `dataset` takes a root.
     """
 
@@ -60,13 +60,13 @@ class Predictions:
     """The outputs of a model, in the order of `files`.
 
     Attributes:
-        training: which model made them.
-        classes: of a classifier, in the order of the columns of `probabilities`; else empty.
+        training: the origin of the model that made the predictions.
+        classes: a classifier's class names, in the order of the columns of `probabilities`; else empty.
         files: the name of each sample: `a.png`, and `volume.nii#12` for one of several in a file.
         predictions: a classifier's class for each sample.
-        outputs: by name, the arrays of any other model, as in its .npz file; empty where they were written to a file.
+        outputs: by name, the arrays of any other model, as in its .npz file; empty if they were written to a file.
         failed: by name, why a file or a sample has no prediction.
-        notes: what else the user should know.
+        notes: further messages for the user.
     """
 
     training: TrainingOrigin
@@ -81,7 +81,7 @@ class Predictions:
 
 
 def as_inputs(given: Any) -> Sequence[Path] | Mapping[str, Any]:
-    """`Request.inputs` of a path, a list of paths, an array, or a dict of arrays. Raises UsageError."""
+    """Convert a path, a list of paths, an array or a dict of arrays to `Request.inputs`. Raises UsageError."""
     if isinstance(given, Mapping) or hasattr(given, "__array__"):
         return given if isinstance(given, Mapping) else {"": given}
     paths = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
@@ -175,7 +175,7 @@ def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSam
 
 
 def _answers(predictor: Predictor, samples: NamedSamples, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
-    """The outputs by batch. A sample without finite probabilities has failed: it would get the first class."""
+    """Yield the outputs by batch. A sample with non-finite probabilities fails, since it would get the first class."""
 
     def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
         arguments = named[1] if isinstance(named[1], Arguments) else {}
@@ -232,7 +232,7 @@ def _notes(inputs: Inputs) -> list[str]:
 
 @contextlib.contextmanager
 def _progress() -> Iterator[Callable[[float, int], None]]:
-    """Yields a function of the completed fraction and the number of samples; it writes to standard error."""
+    """Yield a callback that takes the completed fraction and the number of samples; it writes to standard error."""
     if sys.stderr.isatty():
         with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
             task = bar.add_task("predicting", total=1)

@@ -1,7 +1,7 @@
-"""From a file, a row of an array or an item of a dataset to samples, with the same functions that training uses.
+"""Converts a file, an array row or a dataset item into samples, with the same functions that training uses.
 
-Where training would infer something from the dataset, the model's `Preprocessing` has the answer. Where that has none,
-the file is refused.
+Whatever training infers from the dataset comes from the model's `Preprocessing`. If that lacks something that a file
+needs, the file is refused.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _WINDOW = "give the values that are black and white, as --window LOW HIGH"
 # Narrower slices are channels that were mistaken for a side.
 _LEAST_WIDTH = 8
 
-# What follows the name of the file or the row, "" for its only sample; and float32 `sample_shape`.
+# Pairs of a name suffix ("" if the file or row has only one sample) and a float32 sample of `sample_shape`.
 Samples = Iterator[tuple[str, torch.Tensor]]
 
 
@@ -56,7 +56,7 @@ class Preprocessor:
         self.has_scaled = False
 
     def of_file(self, path: Path, file: ImageFile, name: str) -> Samples:
-        """The image of a file, or each of its frames or slices."""
+        """Yield the image of a file, or each of its frames or slices."""
         if len(self._shape) != 3:
             raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {BY_DATASET}")
         if self._steps.origin == "dataset":
@@ -98,7 +98,7 @@ class Preprocessor:
             raise DataError(f"{found}; {forms}")
 
     def of_row(self, row: np.ndarray, name: str) -> Samples:
-        """The sample in a row of an array that has passed `check_array`, or each slice of a volume."""
+        """Yield the sample in a row of an array that has passed `check_array`, or each slice of a volume."""
         if row.dtype.kind == "f" and not np.isfinite(row).all():
             raise DataError("it has values that are not finite (NaN or infinity)")
         if self._steps.origin == "dataset":
@@ -122,7 +122,7 @@ class Preprocessor:
             yield str(number) if len(slices) > 1 else "", self._finished(one)
 
     def of_item(self, given: Any, name: str) -> torch.Tensor:
-        """A sample as a custom dataset gives it."""
+        """Preprocess a sample in the format that a custom dataset returns."""
         one = sample.read(given).fitted(self._data.size, self._data.channels)
         kind = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind
         known = self._steps.kinds
@@ -152,7 +152,7 @@ class Preprocessor:
         return [number for number in range(facts.frames) if number not in facts.blank]
 
     def _check(self, facts: ImageMetadata, name: str) -> None:
-        """Refuse a file whose pixels would be a guess."""
+        """Refuse a file whose preprocessing would have to be guessed."""
         steps = self._steps
         if steps.reading is None and facts.is_revised:
             raise DataError(
@@ -187,7 +187,7 @@ class Preprocessor:
             self._remarks.add("grey, and given to a model that takes colours", name)
 
     def _side(self, of_image: int) -> int:
-        """The side of the square that the reader cuts. The images of a built-in dataset are resized afterwards."""
+        """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""
         return of_image if self._steps.origin == "built_in" else self._shape[1]
 
     def _finished(self, pixels: np.ndarray) -> torch.Tensor:

@@ -1,8 +1,8 @@
 """The dataset card: `README.md` with the header that Hugging Face reads.
 
-The card leaves the site with the images. Of the user's text it has only the names of classes and of the algorithm: no
-path, address, site name or run name. It does not say which samples are near-copies, since that would point at them.
-A card with a differential privacy guarantee has nothing that depends on the real images; the checks are only printed.
+The card is shared with the images. The only user text in it is the names of the classes and of the algorithm: no path,
+address, site name or run name. It does not say which samples are near-copies, since that would identify them. A card
+with a differential privacy guarantee has nothing that depends on the real images; the checks are only printed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class DatasetCard:
         folders: the name of each class's folder.
         counts: by label, the number of images.
         is_filtered: whether near-copies were dropped.
-        guarantee: of the generator, or inherited from its training data.
+        guarantee: the generator's privacy guarantee, possibly inherited from its training data.
     """
 
     sampler: StoredGenerator
@@ -69,7 +69,7 @@ class DatasetCard:
     guarantee: Guarantee | None = None
 
     def text(self, dataset: Path) -> str:
-        """The card as Markdown; `dataset` is the folder with all other files."""
+        """Render the card as Markdown; `dataset` is the folder with all other files."""
         header = [_HEADER]
         sections = {"Classes": self._classes(), "How it was made": self._making()}
         maker = "a private generator" if self.sampler.settings.has_epsilon else "a GAN"
@@ -98,7 +98,7 @@ class DatasetCard:
         return "\n\n".join(blocks) + "\n"
 
     def summary(self) -> list[str]:
-        """One line for each check, for the terminal."""
+        """Return one line for each check, for the terminal."""
         checks = {"utility": self._utility(), "copy check": self._copies(), "membership test": self._membership()}
         lines = [f"{name}: {next(paragraphs).replace('**', '')}" for name, paragraphs in checks.items()]
         if self.guarantee is None:
@@ -241,7 +241,7 @@ class DatasetCard:
 
 
 def copies_found(check: CopyCheck, is_filtered: bool) -> str:
-    """The result of the copy check in one sentence."""
+    """Describe the result of the copy check in one sentence."""
     flagged, checked = check.flagged.total(), check.checked.total()
     found = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%}) are near-copies of training images"
     if not flagged:
@@ -250,7 +250,7 @@ def copies_found(check: CopyCheck, is_filtered: bool) -> str:
 
 
 def _code(text: str) -> str:
-    """The user's text as a code span, so that it cannot become a link, a tag or a table cell."""
+    """Format the user's text as a code span, so that it cannot become a link, a tag or a table cell."""
     fence = "`" * (max(map(len, re.findall("`+", text)), default=0) + 1)
     blank = " " if "`" in text or not text else ""
     return fence + blank + text.replace("|", "\\|") + blank + fence

@@ -1,8 +1,8 @@
 """The copy check: which samples are near-copies of training images, and their replacements.
 
-A sample's score is its distance from the nearest training image, divided by that from the eighth nearest. A copy is
-close to one image and scores near 0. A smooth or typical sample is close to many and scores near 1, although its
-plain distance is often below that of a real image. For small classes a lower rank is used, because the eighth
+A sample's score is its distance from the nearest training image, divided by its distance from the eighth nearest. A
+copy is close to one image and scores near 0. A smooth or typical sample is close to many and scores near 1, although
+its plain distance is often below that of a real image. For small classes a lower rank is used, because the eighth
 nearest would be a distant image of another class.
 
 Held-out images are new by definition, so they set the threshold: one in a hundred of them scores below it.
@@ -28,23 +28,24 @@ from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
 FALSE_ALARMS, STRICT_FALSE_ALARMS = 0.01, 0.25
-# A class counts as memorised once this share of its samples, and at least this many, are near-copies.
+# A class counts as memorised once this fraction of its samples, and at least this many, are near-copies.
 _MOSTLY, _LEAST_COPIES = 2 / 3, 5
 MOST_CALIBRATION_IMAGES = 500
 # A lower score is always a copy. Held-out images below it are duplicates of training images, and calibrate nothing.
 SURE = 0.4
-# A few held-out images have no reliable first percentile, so the threshold is at most this share of their median score.
+# A few held-out images have no reliable first percentile, so the threshold is at most this fraction of their median
+# score.
 _BELOW_MEDIAN = 0.8
 # Less than three grey levels.
 _SAME_DISTANCE = 0.02
 
-# A class is given up if less than this share of at least this many replacements is new.
+# A class is given up if less than this fraction of its replacements passes, after at least this many tries.
 LEAST_NEW, TRIES = 0.01, 512
 _REPLACEMENTS = 64
 
 
 class CopyCheck:
-    """The check against one site's training images.
+    """Checks samples against one site's training images.
 
     Attributes:
         rank: the score's divisor is the distance from the `rank`-th nearest image.
@@ -82,7 +83,7 @@ class CopyCheck:
         return distances[:, 0] / distances[:, -1].clamp(min=self._least_divisor)
 
     def flag(self, batch: Batch) -> torch.Tensor:
-        """Check and count samples; returns which are near-copies, bool (batch,)."""
+        """Check and count samples, and return which are near-copies, bool (batch,)."""
         scores, labels = self._scores(self._distances(batch.samples)), batch.labels.tolist()
         self.checked.update(labels)
         for label, count in Counter(batch.labels[scores < self.threshold].tolist()).items():
@@ -96,7 +97,7 @@ class CopyCheck:
         return is_copy
 
     def counting(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """The same batches, checked."""
+        """Check and count each batch, and yield it unchanged."""
         for batch in batches:
             self.flag(batch)
             yield batch
@@ -105,11 +106,11 @@ class CopyCheck:
 class Replacer:
     """Replaces each near-copy with a new sample of the same class; all other samples are unchanged.
 
-    If a class yields only copies, the other classes fill its places in turn.
+    If a class yields only copies, the other classes supply its replacements round-robin.
 
     Args:
         labels: the classes that may be drawn.
-        seed: of the samples; the replacements have seeds of their own.
+        seed: the seed of the samples, from which the replacements' seeds are derived.
 
     Attributes:
         given_up: the classes that yield only copies.
@@ -122,7 +123,7 @@ class Replacer:
         self.given_up: list[int] = []
 
     def replacing(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """The batches without near-copies. Raises UsageError: every class yields only copies."""
+        """Yield the batches with near-copies replaced. Raises UsageError if every class yields only copies."""
         for batch in batches:
             samples, labels = batch.samples.clone(), batch.labels.clone()
             for place in self._check.flag(batch).nonzero().flatten().tolist():
@@ -141,7 +142,7 @@ class Replacer:
         return sample, label
 
     def _new_samples(self, label: int) -> Iterator[torch.Tensor]:
-        """Samples of a class that pass the check, until the class is given up."""
+        """Yield samples of a class that pass the check, until the class is given up."""
         tried = new = 0
         while tried < TRIES or new >= LEAST_NEW * tried:
             seed = spawn_seed(self._seed, "replacements", label, tried)

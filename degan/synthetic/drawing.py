@@ -1,4 +1,4 @@
-"""Labelled samples from a run folder: of a worker's generator or of a mixture, with the names of the classes."""
+"""Draws labelled samples from a run's stored generator or mixture, and resolves the names of its classes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from degan.storage.runs.model_names import Name
 from degan.training.device import for_command
 from degan.training.random_generators import CPU
 
-# Latents, and their labels where the generator is conditional, to samples.
+# Maps latents, and their labels if the generator is conditional, to samples.
 Generate = Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]
 
 
@@ -32,12 +32,12 @@ class StoredGenerator:
 
     Attributes:
         origin: a description that completes "samples ...".
-        worker: its owner; None for an ensemble.
+        worker: the worker that it belongs to; None for an ensemble.
         classes: the names of all classes; empty if the generator is not conditional.
         drawn: the classes that it has been trained on; (0,) if it is not conditional.
-        data_digest: of the training data; None if the run does not record it.
-        passes: the latents of a number of samples in batches, each with the function that generates from it.
-        device: of the generator; its samples are returned on the CPU.
+        data_digest: the digest of the training data; None if the run does not record it.
+        passes: yields the latents for a number of samples in batches, each with its generating function.
+        device: the generator's device; its samples are returned on the CPU.
     """
 
     settings: Experiment
@@ -54,7 +54,7 @@ class StoredGenerator:
     def load(
         cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None
     ) -> StoredGenerator:
-        """A generator of a run; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
+        """Load a run's generator; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
             raise UsageError(
@@ -94,11 +94,11 @@ class StoredGenerator:
 
     @torch.no_grad()
     def batches(self, count: int, seed: int, labels: Sequence[int], balanced: bool = True) -> Iterator[Batch]:
-        """`count` samples that cycle through these labels.
+        """Yield `count` samples that cycle through these labels.
 
         Args:
             balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
-                a seed keeps the samples that it has always had.
+                a seed gives the same samples as in earlier releases.
         """
         turn = torch.tensor(labels)
         done = 0
@@ -108,7 +108,7 @@ class StoredGenerator:
             done += len(latents)
 
     def label_of(self, word: str, note: Callable[[str], None]) -> int:
-        """The class that `--class` means: by its index, its name, or the name of its folder.
+        """Resolve `--class` to a label, given the class's index, its name, or the name of its folder.
 
         Args:
             note: called with a warning if an index is also the name of another class.
@@ -140,7 +140,7 @@ class StoredGenerator:
         return label
 
     def _named(self, word: str) -> int | None:
-        """The class with this name or folder; case matters only if it distinguishes two classes."""
+        """Return the class with this name or folder; case matters only if it distinguishes two classes."""
         for names in (self.classes, portable(self.classes)):
             if same := [label for label, name in enumerate(names) if normal(name) == normal(word)]:
                 return same[0]
@@ -149,7 +149,7 @@ class StoredGenerator:
 
 
 def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:
-    """The names in the run's records or in an export, which need no data; else the indices."""
+    """Return the class names from the run's records or an export, without reading data; else the indices."""
     names = named_classes.of_records(run, home, saved.classes) if run.is_dir() else saved.class_names
     return tuple(map(shown, names)) or tuple(map(str, range(saved.classes)))
 

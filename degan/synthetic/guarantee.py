@@ -58,12 +58,12 @@ class Guarantee(msgspec.Struct, frozen=True):
 
     @property
     def statement(self) -> str:
-        """The epsilon, and what it means."""
+        """A statement of the epsilon and its meaning."""
         return protection.guarantee(self._settings)
 
     @property
     def assumption(self) -> str:
-        """Whom the guarantee trusts."""
+        """A statement of the guarantee's trust assumption."""
         return protection.assumption(self._settings)
 
     @property
@@ -72,7 +72,7 @@ class Guarantee(msgspec.Struct, frozen=True):
         return Experiment(name="private", peers=self.sites, data=Data("folder"), privacy=privacy)
 
     def header_line(self, dataset: Path) -> str:
-        """The record for the card's header, once all other files of the dataset are written."""
+        """Return the record for the card's header. Call it after all other files of the dataset are written."""
         return f"{KEY}: {msgspec.json.encode(_Record(self, _digest(dataset))).decode()}"
 
 
@@ -82,12 +82,12 @@ class _Record(msgspec.Struct):
 
 
 def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | None) -> Guarantee | None:
-    """The guarantee that a model inherits from its training data; None if that has none, or is not on this machine.
+    """Return the guarantee that a model inherits from its training data; None if the data has none or is absent.
 
     Args:
         run: the run folder.
         data: the run's data settings, perhaps with another root.
-        data_digest: of the training data, from the model's checkpoint.
+        data_digest: the digest of the training data, from the model's checkpoint.
 
     Raises:
         NotInheritedError: the dataset has changed, or the run may have learnt from other data.
@@ -127,7 +127,7 @@ def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | No
 
 
 def _digest(dataset: Path) -> str:
-    """SHA-256 of the names and contents of a dataset, except its card and the hidden files, which degan never reads."""
+    """Hash a dataset's file names and contents, except its card and hidden files, which degan never reads."""
     digest = hashlib.sha256()
     for parts in sorted(path.relative_to(dataset).parts for path in dataset.rglob("*")):
         if parts != (CARD,) and not any(part.startswith(".") for part in parts):

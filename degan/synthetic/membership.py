@@ -1,4 +1,4 @@
-"""A membership test of a generator: are training images nearer to its samples than held-out images are?
+"""A membership inference test of a generator: are training images nearer to its samples than held-out images are?
 
 Each real image is scored by its distance from the nearest sample, as in `degan.research.attack.copying`. Both groups
 have the same number of images of each class, so a class that the generator draws well is not mistaken for members. The
@@ -23,7 +23,7 @@ from degan.utils.seeds import spawn_seed
 # With fewer pairs of a training and a held-out image a bootstrap interval is too narrow.
 LEAST_PAIRS = 10
 _MOST_PAIRS = 500
-# Two samples a training image, within these bounds: a memorised image is detected only if a sample reproduces it.
+# Two samples per training image, within these bounds: a memorised image is detected only if a sample reproduces it.
 _LEAST_SAMPLES, _MOST_SAMPLES = 1000, 10_000
 
 
@@ -32,10 +32,10 @@ class Membership:
     """The result of the test.
 
     Attributes:
-        auroc: the chance that a training image is nearer to a sample than a held-out image; 0.5 is guessing.
+        auroc: the chance that a training image is nearer to a sample than a held-out image; 0.5 is chance level.
         low, high: its 95% interval, by bootstrap over the patients.
         pairs: how many training patients were tested, and as many held-out ones.
-        samples: how many were drawn.
+        samples: the number of generated samples.
     """
 
     auroc: float
@@ -76,7 +76,7 @@ def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membershi
 
 
 def _matched(training: np.ndarray, held_out: np.ndarray) -> tuple[list[int], list[int]]:
-    """The indices of pairs with equal labels in two arrays of labels, which are in random order."""
+    """Pair up equal labels from two shuffled label arrays, and return the indices into each."""
     waiting = {label: np.flatnonzero(training == label).tolist() for label in np.unique(held_out)}
     pairs = [(waiting[label].pop(), place) for place, label in enumerate(held_out) if waiting[label]][:_MOST_PAIRS]
     return [member for member, _ in pairs], [other for _, other in pairs]

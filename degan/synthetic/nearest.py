@@ -1,4 +1,4 @@
-"""The nearest images of a set in pixel space, under flips, quarter turns and small shifts. It needs no download.
+"""Finds the nearest images of a set in pixel space, under flips, quarter turns and small shifts. It needs no download.
 
 Images are averaged down to at most 32 pixels, and smoothed a little, because a GAN's copies are noisy or blurred. The
 centre of each image of the set is compared with every window of a query, in every orientation, up to an eighth of a
@@ -21,12 +21,12 @@ CANDIDATES = 8
 _REACH = 8
 # The first pass keeps this many principal components of a coarse window.
 _COMPONENTS = 32
-# It takes this many images at once, so that their distances stay in the CPU cache.
+# The first pass takes this many images at once, so that their distances stay in the CPU cache.
 _BLOCK = 256
 
 
 def small(images: torch.Tensor) -> torch.Tensor:
-    """Images as they are saved (clipped, with NaN as black), averaged down to at most 32 pixels."""
+    """Clip images as they are saved, with NaN as black, and downsample them to at most 32 pixels."""
     return reduce(images.nan_to_num(-1.0).clamp(-1, 1))
 
 
@@ -52,7 +52,7 @@ class NearestIndex:
         self._coarse_squares = self._coarse.square().sum(dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
-        """The distances of each query from its nearest images, ascending: float32 (queries, at most `CANDIDATES`)."""
+        """Return each query's distances to its nearest images, ascending: float32 (queries, at most `CANDIDATES`)."""
         return torch.stack([self._of_one(_orientations(query)) for query in _smoothed(small(queries))])
 
     def _of_one(self, views: torch.Tensor) -> torch.Tensor:
@@ -67,7 +67,7 @@ class NearestIndex:
         return squares.clamp(min=0).sqrt().sort().values
 
     def _candidates(self, views: torch.Tensor) -> torch.Tensor:
-        """The indices of the images that are nearest to one of the coarse windows."""
+        """Return the indices of the images that are nearest to one of the coarse windows."""
         cell, shifts = self._cell, 2 * self._margin
         rows, columns = (side // cell for side in self._size)
         cells = F.avg_pool2d(views[:, :, : rows * cell + shifts, : columns * cell + shifts], cell, stride=1)
@@ -82,12 +82,12 @@ class NearestIndex:
 
 
 def _smoothed(images: torch.Tensor) -> torch.Tensor:
-    """A 2 x 2 box blur; tiny images are left as they are."""
+    """Apply a 2 x 2 box blur; tiny images are left as they are."""
     return F.avg_pool2d(images, 2, stride=1) if min(images.shape[2:]) >= 16 else images
 
 
 def _orientations(image: torch.Tensor) -> torch.Tensor:
-    """An image (C, H, W) and its flips; if it is square, its quarter turns too. (4 or 8, C, H, W)."""
+    """Return an image (C, H, W) with its flips and, if it is square, its quarter turns: (4 or 8, C, H, W)."""
     flips = torch.stack([image, image.flip(1), image.flip(2), image.flip(1, 2)])
     return torch.cat([flips, flips.transpose(2, 3)]) if image.shape[1] == image.shape[2] else flips
 

@@ -22,7 +22,7 @@ from degan.synthetic.nearest import small
 from degan.synthetic.reals import RealImages
 
 _WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
-# The classifier of the utility draws about this many samples in its whole training.
+# The utility classifier draws about this many samples in its whole training.
 _MOST_KEPT = 20_000
 
 Note = Callable[[str], None]
@@ -30,12 +30,12 @@ Note = Callable[[str], None]
 
 @dataclass(frozen=True)
 class SampleRequest:
-    """What the user asks for.
+    """A request for generated samples.
 
     Attributes:
         run: the run folder or export that has the generator.
         kind: png, npz, folder or dataset.
-        labels: the classes to draw, in turn.
+        labels: the classes to draw, round-robin.
         data: where the training data is; None for the run's own location.
     """
 
@@ -50,7 +50,7 @@ class SampleRequest:
 
 
 def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
-    """Write the samples; returns the results of the checks, one line each.
+    """Write the samples, and return the results of the checks, one line each.
 
     Args:
         note: called with each warning about the output.
@@ -96,7 +96,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
 
 
 def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
-    """The generator's own guarantee, or the one that it inherits from its training data."""
+    """Return the generator's privacy guarantee, or the guarantee that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
         return guarantee.Guarantee.of(settings)
@@ -108,7 +108,7 @@ def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> 
 
 
 def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
-    """The real images; None if they are missing and not required. Raises UsageError."""
+    """Load the real images; None if they are missing and not required. Raises UsageError."""
     try:
         return RealImages.load(sampler, request.data or sampler.settings.data)
     except UsageError as error:
@@ -121,7 +121,7 @@ def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> Real
 
 
 def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
-    """The warnings about the written samples."""
+    """Yield warnings about the written samples."""
     names = made.classes or made.folders
     if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]

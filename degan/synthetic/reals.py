@@ -26,11 +26,11 @@ class RealImages:
     """Images with their labels, each averaged down to at most 32 pixels and in random order.
 
     Attributes:
-        training: every image here that has trained the generator.
+        training: every image on this machine that the generator was trained on.
         held_out: images that no worker has trained on.
         other_sites: how many other sites have trained it with images that only they have.
         is_verified: whether the run records a digest, which shows that this is its data.
-        patients: of the training images and of the held-out ones; None if each image is its own patient.
+        patients: the patient IDs of the training and the held-out images; None if each image is its own patient.
     """
 
     training: Batch
@@ -41,10 +41,11 @@ class RealImages:
 
     @classmethod
     def load(cls, sampler: StoredGenerator, data: Data) -> RealImages:
-        """Read the data, and download nothing.
+        """Read the data, without downloading.
 
         With `split: {kind: own}` the training images are this site's. Any other split divides one dataset, which is
-        here in full, so the shards of all workers count; in the local mode only that of the generator's worker.
+        here in full, so the shards of all workers count; in the local mode only the shard of the generator's worker
+        counts.
 
         Args:
             data: the run's settings, perhaps with another root.

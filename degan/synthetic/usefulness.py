@@ -18,7 +18,7 @@ class Utility:
     """Both classifiers' results on the held-out images of the dataset's classes.
 
     Attributes:
-        labels: of these images, int64 (n,).
+        labels: the labels of these images, int64 (n,).
         synthetic, real: whether the classifier trained on the samples, or on the real images, is right; bool (n,).
         samples, real_images: how many images each was trained on.
     """
